@@ -140,7 +140,8 @@ pub struct MemberReport {
     pub building_snapshot: Option<SnapshotProgress>,
     /// Whether the member is unsealed, that is, has the root key in memory.
     pub unsealed: bool,
-    /// Why the member, although unsealed, lacks the current root key; empty if it does not.
+    /// The reason why the member lacks the current root key although it is unsealed; empty if there
+    /// is no problem.
     pub root_key_trouble: String,
     /// Where the member obtains the root key when it starts.
     pub root_key_source: RootKeySource,
@@ -338,7 +339,8 @@ pub struct NodeMetrics {
     pub snapshot_age_ms: Option<u64>,
     /// Whether this node's clock is far ahead of a majority's, or of the cluster's counted time.
     pub clock_ahead: bool,
-    /// Whether this node's clock is far behind a majority's, or the cluster's counted time.
+    /// Whether this node's clock is far behind a majority's, or far behind the cluster's counted
+    /// time.
     pub clock_behind: bool,
     /// Whether this node proposes no writes, because its clock is far ahead of a majority's.
     pub clock_refuses_writes: bool,

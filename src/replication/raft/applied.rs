@@ -15,8 +15,14 @@ use crate::storage::state_store::StateStore;
 pub(crate) const DIGEST_STRIDE: u64 = 1024;
 /// Maximum number of state digests that are retained for comparison with other nodes.
 const MAX_DIGESTS: usize = 64;
-/// A log index and the digest of the state after that entry was applied.
-pub(crate) type IndexedDigest = (u64, [u8; 32]);
+
+/// The digest of the state after a log entry was applied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct IndexedDigest {
+    /// The log index of the entry.
+    pub(crate) index: u64,
+    pub(crate) digest: [u8; 32],
+}
 
 /// Ring buffer of the newest digests at multiples of [`DIGEST_STRIDE`], in ascending order.
 #[derive(Debug, Default)]
@@ -132,8 +138,12 @@ impl AppliedState {
         let mut digests: Vec<_> = self.ring.lock().digests().collect();
 
         let meta = self.meta();
-        let current = meta.position.map(|position| (position.index, meta.state_digest()));
-        digests.extend(current.filter(|current| digests.last() != Some(current)));
+        if let Some(position) = meta.position {
+            let current = IndexedDigest { index: position.index, digest: meta.state_digest() };
+            if digests.last() != Some(&current) {
+                digests.push(current);
+            }
+        }
 
         digests
     }
@@ -141,10 +151,13 @@ impl AppliedState {
     /// Publishes the state metadata to readers after a batch has been applied.
     pub(crate) fn publish(&self, meta: &StateMeta) {
         let index = meta.position.map(|position| position.index);
-        if let Some(index) = index.filter(|index| index.is_multiple_of(DIGEST_STRIDE)) {
-            self.ring.lock().push((index, meta.state_digest()));
+        if let Some(index) = index
+            && index.is_multiple_of(DIGEST_STRIDE)
+        {
+            self.ring.lock().push(IndexedDigest { index, digest: meta.state_digest() });
         }
 
+        // The index is published last, so that a reader that it wakes sees the new metadata.
         *self.meta.write() = meta.clone();
         self.index.send_replace(index);
     }
@@ -170,10 +183,10 @@ mod tests {
     fn only_the_newest_digests_are_retained() {
         let mut ring = DigestRing::default();
         for n in 0..100 {
-            ring.push((n * DIGEST_STRIDE, [0; 32]));
+            ring.push(IndexedDigest { index: n * DIGEST_STRIDE, digest: [0; 32] });
         }
 
-        let indexes: Vec<_> = ring.digests().map(|(index, _)| index / DIGEST_STRIDE).collect();
+        let indexes: Vec<_> = ring.digests().map(|entry| entry.index / DIGEST_STRIDE).collect();
         assert_eq!(indexes, (36..100).collect::<Vec<_>>());
     }
 }

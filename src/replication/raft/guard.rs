@@ -52,7 +52,7 @@ pub(crate) fn start(node: &Node, saved: Option<SavedAddresses>) {
 
 /// Counts elections, and fails the node if Raft fails.
 async fn watch_raft(node: Node) {
-    let mut metrics = node.0.link.raft.watch_metrics();
+    let mut metrics = node.inner.link.raft.watch_metrics();
     let mut candidate_term = 0;
     loop {
         let (role, term, failure) = {
@@ -66,16 +66,18 @@ async fn watch_raft(node: Node) {
 
         if role == MemberRole::Candidate && term != candidate_term {
             candidate_term = term;
-            node.0.elections.fetch_add(1, Ordering::Relaxed);
+            node.inner.elections.fetch_add(1, Ordering::Relaxed);
         }
 
-        if let Some(failure) = failure.filter(|_| !node.0.draining.load(Ordering::Relaxed)) {
+        if let Some(failure) = failure
+            && !node.inner.draining.load(Ordering::Relaxed)
+        {
             node.fail(&failure);
             return;
         }
 
         if metrics.changed().await.is_err() {
-            if !node.0.draining.load(Ordering::Relaxed) {
+            if !node.inner.draining.load(Ordering::Relaxed) {
                 node.fail("the consensus has ended");
             }
             return;

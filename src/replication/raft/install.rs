@@ -30,22 +30,25 @@ impl PeerHandle {
         let header =
             first.header.clone().ok_or_else(|| malformed("the first chunk has no header"))?;
 
-        // I9: openraft treats a failed snapshot installation as fatal.
+        // I9: check the disk space first, because openraft treats a failed snapshot installation as
+        // fatal.
         let needed = header.size_bytes.saturating_mul(INSTALL_AMPLIFICATION);
-        let free = self.0.0.snapshots.free_bytes().map_err(|error| unavailable(&error))?;
-        if self.0.0.link.disk_low() || free < needed {
+        let free = self.0.inner.snapshots.free_bytes().map_err(|error| unavailable(&error))?;
+        if self.0.inner.link.disk_low() || free < needed {
             return Err(Status::resource_exhausted(Refusal::DiskLow.to_string()));
         }
 
         let version = StateVersion::new(header.state_version);
-        let (vote, meta) = snapshot_header_from_wire(header, self.0.0.link.time.now())
+        let (vote, meta) = snapshot_header_from_wire(header, self.0.inner.link.time.now())
             .map_err(|error| malformed(error.0))?;
-        check_sender_vote(&vote, sender, true).map_err(|error| malformed(error.0))?;
+        let sender_is_leader = true;
+        check_sender_vote(&vote, sender, sender_is_leader).map_err(|error| malformed(error.0))?;
         check_leader(&self.0, vote.leader_id.term, meta.last_log_id.iter().map(position))?;
 
-        // The snapshot may contain records that this binary cannot even validate. The node keeps
-        // running, because the sender's claim to be the leader is unverified.
-        version.check(self.0.0.applied.supported_version).map_err(|newer| {
+        // Refuse a snapshot of a newer state version, because it may contain records that this
+        // binary cannot validate. The node does not stop, because the sender's claim to be the
+        // leader is unverified.
+        version.check(self.0.inner.applied.supported_version).map_err(|newer| {
             tracing::error!(
                 %newer,
                 event = "snapshot.version_unsupported",
@@ -57,12 +60,15 @@ impl PeerHandle {
         // A separate task runs to completion even if this call is cancelled.
         let peer = self.clone();
         let task = tokio::spawn(async move {
-            let file = peer.receive(first, chunks).await?;
-            let installed = peer.install(vote, meta, version, file.clone()).await;
+            let file = peer.receive_file(first, chunks).await?;
+            let install_result = peer.install(vote, meta, version, file.clone()).await;
 
-            // Raft ignores an outdated snapshot, whose staged state would then occupy the disk.
-            let deleted = blocking(move || drop(peer.0.0.snapshots.take_staged(&file))).await;
-            deleted.map_err(|error| unavailable(&error)).and(installed)
+            // Drop the staged state if it is still there. Raft does not install an outdated
+            // snapshot, and its staged state would otherwise stay on the disk.
+            blocking(move || drop(peer.0.inner.snapshots.take_staged(&file)))
+                .await
+                .map_err(|error| unavailable(&error))?;
+            install_result
         });
         task.await.map_err(|error| unavailable(&error))?
     }
@@ -82,45 +88,61 @@ impl PeerHandle {
             && file.meta().version == version;
         if !matches_header {
             let node = self.0.clone();
-            let discarded = blocking(move || node.0.snapshots.discard(&file)).await;
-            discarded.map_err(|error| unavailable(&error))?;
+            blocking(move || node.inner.snapshots.discard(&file))
+                .await
+                .map_err(|error| unavailable(&error))?;
             return Err(malformed("the header of the snapshot does not describe its file"));
         }
 
-        let installed = self.0.0.link.raft.install(vote, meta, file).await;
-        let vote = installed.map_err(|error| unavailable(&error))?;
+        let vote = self
+            .0
+            .inner
+            .link
+            .raft
+            .install(vote, meta, file)
+            .await
+            .map_err(|error| unavailable(&error))?;
         Ok(pb::InstallSnapshotResponse { vote: Some(vote_to_wire(&vote)) })
     }
 
-    /// Writes the chunks of an incoming snapshot to a file and verifies it. The file is never
-    /// accessed on this thread, not even to remove it: file operations block during a freeze, and
-    /// the call that ends the freeze is served by this thread too.
-    async fn receive(
+    /// Writes the chunks of an incoming snapshot to a file and verifies it. Every file operation,
+    /// even the removal, runs on a blocking thread. File operations block during a freeze, and this
+    /// thread must stay free to serve the call that ends the freeze.
+    async fn receive_file(
         &self,
         mut chunk: pb::SnapshotChunk,
         mut chunks: Streaming<pb::SnapshotChunk>,
     ) -> Result<SnapshotFile, Status> {
         let size_bytes = chunk.header.as_ref().map_or(0, |header| header.size_bytes);
         let node = self.0.clone();
-        let store = Arc::clone(&node.0.applied.state_store);
-        let begun = blocking(move || node.0.snapshots.receiver(size_bytes, store)).await;
-        let mut receiver =
-            begun.map_err(|error| unavailable(&error))?.map_err(|error| unavailable(&error))?;
+        let store = Arc::clone(&node.inner.applied.state_store);
+        let mut receiver = blocking(move || node.inner.snapshots.receiver(size_bytes, store))
+            .await
+            .map_err(|error| unavailable(&error))?
+            .map_err(|error| unavailable(&error))?;
 
         loop {
             let done = chunk.done;
-            let write = move || receiver.write_chunk(chunk.offset, &chunk.data).map(|()| receiver);
-            let written = blocking(write).await.map_err(|error| unavailable(&error))?;
-            receiver = written.map_err(|error| self.on_receive_error(&error))?;
+            receiver = blocking(move || {
+                receiver.write_chunk(chunk.offset, &chunk.data)?;
+                Ok::<_, SnapshotError>(receiver)
+            })
+            .await
+            .map_err(|error| unavailable(&error))?
+            .map_err(|error| self.on_receive_error(&error))?;
 
             if done {
-                let file = blocking(move || receiver.finish()).await;
-                let file = file.map_err(|error| unavailable(&error))?;
-                return file.map_err(|error| self.on_receive_error(&error));
+                return blocking(move || receiver.finish())
+                    .await
+                    .map_err(|error| unavailable(&error))?
+                    .map_err(|error| self.on_receive_error(&error));
             }
 
-            let next = chunks.message().await;
-            chunk = match next.and_then(|next| next.ok_or(malformed("the snapshot ends early"))) {
+            let next_chunk = chunks
+                .message()
+                .await
+                .and_then(|next| next.ok_or(malformed("the snapshot ends early")));
+            chunk = match next_chunk {
                 Ok(next) => next,
                 Err(status) => {
                     blocking(move || drop(receiver)).await.map_err(|error| unavailable(&error))?;
@@ -130,9 +152,9 @@ impl PeerHandle {
         }
     }
 
-    /// Converts an error in receiving a snapshot to the status for the sender, and stops the node
-    /// on an I/O fault. After a failed fsync the contents of the disk are unknown, and the next
-    /// fsync may still report success.
+    /// Converts an error in receiving a snapshot to the status for the sender. An I/O fault also
+    /// stops the node, because after a failed fsync the contents of the disk are unknown, even if
+    /// the next fsync reports success.
     fn on_receive_error(&self, error: &SnapshotError) -> Status {
         match error {
             SnapshotError::Damaged { .. } => return Status::data_loss(error.to_string()),

@@ -25,6 +25,8 @@ use super::transport::link::LeaderLink;
 use super::transport::peers::ConnectionClass;
 use crate::storage::wal::MAX_ENTRY_BYTES;
 
+/// The value that stands for an absent node id in peer messages.
+const NO_NODE: u64 = 0;
 /// A learner within this many entries of the leader's last one counts as caught up.
 const MAX_PROMOTION_LAG: u64 = 1000;
 /// Timeout for a membership change, which transfers no state.
@@ -73,7 +75,7 @@ pub(crate) fn change_to_wire(change: &Change) -> pb::MembershipRequest {
         Change::AddLearner(member) => Wire::AddLearner(member_to_wire(member)),
         Change::Promote(id) => Wire::Promote(id.get()),
         Change::Remove(id) => Wire::Remove(id.get()),
-        Change::Transfer(to) => Wire::TransferTo(to.map_or(0, NodeId::get)),
+        Change::Transfer(to) => Wire::TransferTo(to.map_or(NO_NODE, NodeId::get)),
         Change::Relocate(member) => Wire::Relocate(member_to_wire(member)),
     };
     pb::MembershipRequest { change: Some(change) }
@@ -81,14 +83,14 @@ pub(crate) fn change_to_wire(change: &Change) -> pb::MembershipRequest {
 
 pub(crate) fn change_from_wire(request: pb::MembershipRequest) -> Result<Change, RaftError> {
     use pb::membership_request::Change as Wire;
-    let invalid = |error: &dyn std::fmt::Display| RaftError::Membership(error.to_string());
-    let decode_member = |member| member_from_wire(member).map_err(|error| invalid(&error));
+    let membership_error = |error: &dyn std::fmt::Display| RaftError::Membership(error.to_string());
+    let decode_member = |member| member_from_wire(member).map_err(|error| membership_error(&error));
 
-    Ok(match request.change.ok_or_else(|| invalid(&"no change is given"))? {
+    Ok(match request.change.ok_or_else(|| membership_error(&"no change is given"))? {
         Wire::AddLearner(member) => Change::AddLearner(decode_member(member)?),
         Wire::Promote(id) => Change::Promote(NodeId::new(id)),
         Wire::Remove(id) => Change::Remove(NodeId::new(id)),
-        Wire::TransferTo(0) => Change::Transfer(None),
+        Wire::TransferTo(NO_NODE) => Change::Transfer(None),
         Wire::TransferTo(id) => Change::Transfer(Some(NodeId::new(id))),
         Wire::Relocate(member) => Change::Relocate(decode_member(member)?),
     })
@@ -96,8 +98,22 @@ pub(crate) fn change_from_wire(request: pb::MembershipRequest) -> Result<Change,
 
 pub(crate) fn changed_to_wire(changed: ChangeOutcome) -> pb::MembershipResponse {
     pb::MembershipResponse {
-        log_id: changed.position.map(|at| log_id_to_wire(&super::adapter::types::log_id(at))),
-        leader_id: changed.leader.map_or(0, NodeId::get),
+        log_id: changed
+            .position
+            .map(|position| log_id_to_wire(&super::adapter::types::log_id(position))),
+        leader_id: changed.leader.map_or(NO_NODE, NodeId::get),
+    }
+}
+
+/// Converts the status with which the leader has refused `change` to an error.
+fn change_error_from_wire(status: &tonic::Status, change: &Change) -> RaftError {
+    match (status.code(), change) {
+        (tonic::Code::FailedPrecondition, _) => RaftError::Membership(status.message().to_owned()),
+        (tonic::Code::AlreadyExists, Change::AddLearner(member)) => RaftError::RemovedId(member.id),
+        (tonic::Code::OutOfRange, Change::Promote(node)) => {
+            RaftError::NotCaughtUp { node: *node, reason: status.message().to_owned() }
+        }
+        _ => RaftError::OutcomeUnknown,
     }
 }
 
@@ -115,79 +131,68 @@ impl LeaderLink {
             let mut request = tonic::Request::new(change_to_wire(&change));
             request.set_timeout(CHANGE_TIMEOUT);
 
-            match client.membership(request).await {
-                Ok(response) => {
-                    let response = response.into_inner();
-                    Ok(ChangeOutcome {
-                        position: response.log_id.map(|id| position(&log_id_from_wire(id))),
-                        leader: Some(response.leader_id).filter(|id| *id != 0).map(NodeId::new),
-                    })
-                }
-                Err(status) => Err(match (status.code(), &change) {
-                    (tonic::Code::FailedPrecondition, _) => {
-                        RaftError::Membership(status.message().to_owned())
-                    }
-                    (tonic::Code::AlreadyExists, Change::AddLearner(member)) => {
-                        RaftError::RemovedId(member.id)
-                    }
-                    (tonic::Code::OutOfRange, Change::Promote(node)) => {
-                        RaftError::NotCaughtUp { node: *node, reason: status.message().to_owned() }
-                    }
-                    _ => RaftError::OutcomeUnknown,
-                }),
-            }
+            let response = client
+                .membership(request)
+                .await
+                .map_err(|status| change_error_from_wire(&status, &change))?
+                .into_inner();
+            Ok(ChangeOutcome {
+                position: response.log_id.map(|id| position(&log_id_from_wire(id))),
+                leader: Some(response.leader_id).filter(|id| *id != NO_NODE).map(NodeId::new),
+            })
         })
     }
 
     /// Performs a membership change or leadership transfer as the leader.
     pub(crate) async fn change_here(&self, change: Change) -> Result<ChangeOutcome, RaftError> {
         let work = async {
-            match change {
-                Change::AddLearner(member) => self.add_learner(member).await,
-                Change::Promote(id) => self.promote(id).await,
-                Change::Remove(id) => self.remove(id).await,
+            let log_id = match change {
+                Change::AddLearner(member) => self.add_learner(member).await?,
+                Change::Promote(id) => self.promote(id).await?,
+                Change::Remove(id) => self.remove(id).await?,
                 Change::Transfer(to) => return self.transfer(to).await,
-                Change::Relocate(member) => self.relocate(member).await,
-            }
-            .map(|id| ChangeOutcome { position: Some(position(&id)), leader: Some(self.id()) })
+                Change::Relocate(member) => self.relocate(member).await?,
+            };
+            Ok(ChangeOutcome { position: Some(position(&log_id)), leader: Some(self.id()) })
         };
 
         tokio::time::timeout(CHANGE_TIMEOUT, work).await.unwrap_or(Err(RaftError::OutcomeUnknown))
     }
 
     async fn add_learner(&self, member: Member) -> Result<LogId, RaftError> {
-        // The checked conditions must still hold when the change is proposed.
+        // Hold the lock until the change is proposed, so that no other change can invalidate the
+        // checks below.
         let _one_at_a_time = self.membership_lock.lock().await;
 
-        let (known, log_id) = {
+        let (existing, log_id) = {
             let metrics = self.raft.current_metrics();
             let membership = &metrics.membership_config;
             (membership.get_node(&member.id.get()).cloned(), *membership.log_id())
         };
 
         self.check_membership_size(&member)?;
-        match (known, log_id) {
-            // Idempotent retry after a lost response.
-            (Some(known), Some(log_id)) if known.incarnation == member.incarnation => {
+        match (existing, log_id) {
+            // The member was already added, so this is a retry after a lost response.
+            (Some(existing), Some(log_id)) if existing.incarnation == member.incarnation => {
                 return Ok(log_id);
             }
-            (Some(known), _) => {
-                let id = known.id;
-                let address = known.peer_address;
+            (Some(existing), _) => {
+                let id = existing.id;
+                let address = existing.peer_address;
                 let reason = format!("node {id} is another member already, at {address}");
                 return Err(RaftError::Membership(reason));
             }
             (None, _) => {
-                // The log may hold a removal or a new state version that is not applied yet, from
-                // an earlier leader or from a proposal that has timed out.
+                // Wait until the whole log is applied before checking the state. The log may hold
+                // an unapplied removal or a new state version, from an earlier leader or from a
+                // proposal that has timed out.
                 let read = self.read_index_as_leader().await.ok_or(RaftError::NoLeader)?;
                 let since = self.raft.current_metrics().last_log_index.unwrap_or(0).max(read.index);
                 self.check_not_removed(member.id, since).await?;
 
                 let supported_version =
                     self.peers.hello(member.id, &member.peer_address).await?.supported_version;
-                let supported = self.applied.version().check(supported_version);
-                supported.map_err(|newer| {
+                self.applied.version().check(supported_version).map_err(|newer| {
                     RaftError::Membership(format!("node {}: {newer}", member.id))
                 })?;
             }
@@ -211,8 +216,9 @@ impl LeaderLink {
         Ok(())
     }
 
-    /// Rejects the id of a former member (I7). The state contains every removal once it has applied
-    /// the membership at `since`, which does not include the node.
+    /// Rejects the id of a former member (I7). `since` is a log index at which the node is not in
+    /// the membership. The check waits until that index is applied, because only then does the
+    /// state record a removal of the node.
     async fn check_not_removed(&self, id: NodeId, since: u64) -> Result<(), RaftError> {
         let mut applied = self.applied.subscribe();
         applied.wait_for(|applied| *applied >= Some(since)).await.map_err(stopped)?;
@@ -246,7 +252,7 @@ impl LeaderLink {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let required = self.raft.current_metrics().last_log_index.unwrap_or(0);
 
-        while let Some(reason) = self.promotion_blocker(id, required).await? {
+        while let Some(reason) = self.find_promotion_blocker(id, required).await? {
             if Instant::now() >= deadline {
                 return Err(RaftError::NotCaughtUp { node: id, reason });
             }
@@ -262,7 +268,7 @@ impl LeaderLink {
     ///
     /// The learner must have the log up to the index `required`. A limit on the number of missing
     /// entries is not enough, because each entry of an import can take seconds on a slow link.
-    async fn promotion_blocker(
+    async fn find_promotion_blocker(
         &self,
         id: NodeId,
         required: u64,
@@ -293,8 +299,12 @@ impl LeaderLink {
     fn voter_since(&self, id: NodeId) -> Option<LogId> {
         let metrics = self.raft.current_metrics();
         let membership = &metrics.committed_membership_config;
-        let joint = membership.membership().get_joint_config();
-        joint.iter().all(|voters| voters.contains(&id.get())).then(|| *membership.log_id())?
+        let is_voter = membership
+            .membership()
+            .get_joint_config()
+            .iter()
+            .all(|voters| voters.contains(&id.get()));
+        if is_voter { *membership.log_id() } else { None }
     }
 
     pub(super) fn responsive_window(&self) -> Duration {
@@ -314,9 +324,9 @@ impl LeaderLink {
         let mut metrics_watch = self.raft.watch_metrics();
         let deadline = Instant::now() + MAJORITY_TIMEOUT;
         loop {
-            let checked = self.check_majority_once(&change);
-            if checked.is_ok() || Instant::now() >= deadline {
-                return checked;
+            let result = self.check_majority_once(&change);
+            if result.is_ok() || Instant::now() >= deadline {
+                return result;
             }
             metrics_watch.changed_within(RESPONSIVE_WINDOW).await?;
         }
@@ -344,9 +354,10 @@ impl LeaderLink {
         }
     }
 
-    /// Returns a learner and the index of the last entry that it has acknowledged to this leader,
-    /// or `None` if there is none. Its disk may be unable to accept writes, and as a
-    /// voter it would count towards the majority and hold up every write.
+    /// Returns a learner and the index of the last entry that it has acknowledged to this leader.
+    /// The index is `None` if it has acknowledged nothing. That learner must not be promoted: its
+    /// disk may be unable to accept writes, and as a voter it would count towards the majority and
+    /// hold up every write.
     fn matched_index(&self, id: NodeId) -> Result<(Member, Option<u64>), RaftError> {
         let metrics = self.raft.current_metrics();
         let member = metrics.membership_config.membership().get_node(&id.get());
@@ -373,12 +384,13 @@ impl LeaderLink {
 
         let is_voter = voters.contains(&id.get());
         if !is_member {
-            // Idempotent retry after a lost response, unless the node was never a member.
-            let checked = self.check_not_removed(id, log_id.map_or(0, |log_id| log_id.index)).await;
-            let removed = matches!(checked, Err(RaftError::RemovedId(_)));
-            return log_id
-                .filter(|_| removed)
-                .ok_or_else(|| RaftError::Membership(format!("node {id} is not a member")));
+            // If the node was removed earlier, this is a retry after a lost response and succeeds.
+            // If the node was never a member, it is an error.
+            let check = self.check_not_removed(id, log_id.map_or(0, |log_id| log_id.index)).await;
+            return match (check, log_id) {
+                (Err(RaftError::RemovedId(_)), Some(log_id)) => Ok(log_id),
+                _ => Err(RaftError::Membership(format!("node {id} is not a member"))),
+            };
         }
 
         if is_voter && voters.len() == 1 {
@@ -403,9 +415,11 @@ impl LeaderLink {
 
 /// Returns an unresponsive voter if the responsive voters are not a majority.
 fn voter_blocking_majority(voters: &BTreeSet<u64>, answering: &BTreeSet<u64>) -> Option<u64> {
-    let present = voters.intersection(answering).count();
-    let missing = voters.difference(answering).next().copied();
-    missing.filter(|_| present <= voters.len() / 2)
+    if voters.intersection(answering).count() > voters.len() / 2 {
+        return None;
+    }
+
+    voters.difference(answering).next().copied()
 }
 
 #[cfg(test)]

@@ -53,8 +53,7 @@ pub struct Inner {
     /// How far the applied state trails the commits that leaders have announced.
     pub(crate) apply_progress: Mutex<ApplyProgress>,
     pub(crate) barrier: ReadBarrier,
-    /// The revision of the settings that the server has applied, and why some are not in force.
-    pub(crate) settings: Mutex<(u64, String)>,
+    pub(crate) settings: Mutex<SettingsStatus>,
     pub(crate) unsealed: AtomicBool,
     pub(crate) root_key_trouble: Mutex<String>,
     pub(crate) root_key_source: Mutex<RootKeySource>,
@@ -66,42 +65,54 @@ pub struct Inner {
     pub(crate) freezer: Freezer,
 }
 
+/// The status of the replicated settings, for the node's status reports.
+#[derive(Clone, Default)]
+pub(crate) struct SettingsStatus {
+    /// The revision of the settings that the server has applied.
+    pub(crate) revision: u64,
+    /// The reason why some settings are not in force.
+    pub(crate) error: String,
+}
+
 /// Handle to this server's running Raft node. Cheap to clone.
-pub struct Node(pub Arc<Inner>);
+pub struct Node {
+    /// The state that all handles share.
+    pub inner: Arc<Inner>,
+}
 
 impl Clone for Node {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self { inner: Arc::clone(&self.inner) }
     }
 }
 
 impl Node {
     /// Returns the identity that this node presents to its peers.
     pub fn identity(&self) -> Identity {
-        self.0.identity
+        self.inner.identity
     }
 
     /// Returns the registry of this server's faults, which its status report includes.
     pub fn faults(&self) -> &Faults {
-        &self.0.faults
+        &self.inner.faults
     }
 
     /// Returns the node's data directory.
     pub fn data_dir(&self) -> &DataDir {
-        &self.0.data_dir
+        &self.inner.data_dir
     }
 
     /// Returns the runtime on which the node was started. Peer calls are cheapest there, because no
     /// other thread has to be woken.
     pub fn runtime(&self) -> &tokio::runtime::Handle {
-        &self.0.link.peers.runtime
+        &self.inner.link.peers.runtime
     }
 
     /// Waits until the node has failed permanently because of a local fault (disk, corruption), and
     /// returns a human-readable cause. The process must then exit.
     pub async fn failed(&self) -> String {
-        let mut failed = self.0.failed.subscribe();
-        // The sender lives as long as this node.
+        let mut failed = self.inner.failed.subscribe();
+        // The wait cannot fail, because this node owns the sender.
         match failed.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
             Ok(Some(reason)) => reason,
             Ok(None) | Err(_) => std::future::pending().await,
@@ -114,7 +125,7 @@ impl Node {
         authority: holdfast_core::crypto::Authority,
         certificate: holdfast_core::tls::Identity,
     ) {
-        self.0.link.peers.renew(authority, certificate);
+        self.inner.link.peers.renew(authority, certificate);
     }
 
     /// Proposes a command on any node, forwarding it to the leader at most once per attempt.
@@ -136,18 +147,18 @@ impl Node {
                 return Ok(applied);
             }
 
-            self.0.link.propose(codec::encode_command(&command)).await
+            self.inner.link.propose(codec::encode_command(&command)).await
         })
     }
 
     pub fn check_running(&self) -> Result<(), RaftError> {
-        if let Some(reason) = self.0.failed.borrow().as_ref() {
+        if let Some(reason) = self.inner.failed.borrow().as_ref() {
             return Err(RaftError::Stopped(reason.clone()));
         }
 
-        if self.0.draining.load(Ordering::Relaxed) {
+        if self.inner.draining.load(Ordering::Relaxed) {
             Err(RaftError::Refused(Refusal::Draining))
-        } else if self.0.applied.was_removed(self.0.identity.id) {
+        } else if self.inner.applied.was_removed(self.inner.identity.id) {
             Err(RaftError::Refused(Refusal::NotMember))
         } else {
             Ok(())
@@ -157,7 +168,7 @@ impl Node {
     /// Fails if disk space is low. A node that accepts no entries cannot keep up with the leader
     /// either, so the caller is better served by another node.
     fn check_disk_space(&self) -> Result<(), RaftError> {
-        if self.0.link.disk_low() { Err(RaftError::Refused(Refusal::DiskLow)) } else { Ok(()) }
+        if self.inner.link.disk_low() { Err(RaftError::Refused(Refusal::DiskLow)) } else { Ok(()) }
     }
 
     /// Waits until the local state has applied `index`.
@@ -165,7 +176,7 @@ impl Node {
     /// # Errors
     /// Returns [`RaftError::NoLeader`] if that takes longer than `deadline`.
     pub async fn wait_applied(&self, index: u64, deadline: Duration) -> Result<(), RaftError> {
-        let mut applied = self.0.applied.subscribe();
+        let mut applied = self.inner.applied.subscribe();
         let reached = applied.wait_for(|applied| applied.is_some_and(|applied| applied >= index));
         match tokio::time::timeout(deadline, reached).await {
             Ok(Ok(_)) => Ok(()),
@@ -176,18 +187,20 @@ impl Node {
 
     /// Returns a watch on the local applied index.
     pub fn subscribe_applied(&self) -> watch::Receiver<Option<u64>> {
-        self.0.applied.subscribe()
+        self.inner.applied.subscribe()
     }
 
     /// Makes the next local read linearizable (ReadIndex), and returns the local applied index.
     pub fn read_barrier(&self) -> BoxFuture<'_, Result<u64, RaftError>> {
         Box::pin(async move {
-            let read = self.0.barrier.read_index().await?;
-            if self.0.applied.index() < Some(read.index) {
+            let read = self.inner.barrier.read_index().await?;
+
+            // A node that is low on disk space accepts no entries, so it cannot catch up.
+            if self.inner.applied.index() < Some(read.index) {
                 self.check_disk_space()?;
             }
 
-            let mut disk_stalled = self.0.link.disk_stalled.subscribe();
+            let mut disk_stalled = self.inner.link.disk_stalled.subscribe();
             tokio::select! {
                 biased;
                 applied = self.wait_applied(read.index, READ_TIMEOUT) => applied?,
@@ -197,45 +210,45 @@ impl Node {
                 }
             }
 
-            Ok(self.0.applied.index().unwrap_or(0))
+            Ok(self.inner.applied.index().unwrap_or(0))
         })
     }
 
     /// Returns true if this node believes that it is the leader.
     pub fn is_leader(&self) -> bool {
-        self.0.link.raft.is_leader()
+        self.inner.link.raft.is_leader()
     }
 
     pub fn state_store(&self) -> &StateStore {
-        &self.0.applied.state_store
+        &self.inner.applied.state_store
     }
 
     /// Returns true if the node is, or has been, a member of a cluster.
     pub fn initialized(&self) -> bool {
-        self.0.link.initialized()
+        self.inner.link.initialized()
     }
 
     /// Returns the number of entries in the locally applied deny-list and the number of changes to
     /// it. Does not read the state store.
     pub fn denials(&self) -> DenialCounts {
-        self.0.applied.denials()
+        self.inner.applied.denials()
     }
 
-    /// Sets whether status reports to other members show this node as unsealed, and why it lacks
-    /// the current root key nevertheless.
+    /// Sets whether status reports to other members show this node as unsealed. `root_key_trouble`
+    /// is the reason why the node lacks the current root key although it is unsealed.
     pub fn set_unsealed(&self, unsealed: bool, root_key_trouble: Option<String>) {
-        *self.0.root_key_trouble.lock() = root_key_trouble.unwrap_or_default();
-        self.0.unsealed.store(unsealed, Ordering::Relaxed);
+        *self.inner.root_key_trouble.lock() = root_key_trouble.unwrap_or_default();
+        self.inner.unsealed.store(unsealed, Ordering::Relaxed);
     }
 
     /// Sets the source of the root key that this node names in its status reports.
     pub fn set_root_key_source(&self, source: RootKeySource) {
-        *self.0.root_key_source.lock() = source;
+        *self.inner.root_key_source.lock() = source;
     }
 
     /// Sets the certificates that this node lists in its status reports.
     pub fn set_certificates(&self, certificates: Vec<KnownCertificate>) {
-        *self.0.certificates.lock() = certificates;
+        *self.inner.certificates.lock() = certificates;
     }
 
     /// Atomically replaces a small file in the data directory that is not part of the replicated
@@ -244,41 +257,45 @@ impl Node {
     /// # Errors
     /// Fails if the file cannot be written. The previous content then remains.
     pub async fn write_file(&self, name: &'static str, content: Vec<u8>) -> std::io::Result<()> {
-        let directory = &self.0.data_dir;
+        let directory = &self.inner.data_dir;
         let fs = directory.fs().clone();
         let path = directory.path().join(name);
 
-        let written =
-            holdfast_core::runtime::blocking(move || fs.write_atomically(&path, &content));
-        written.await.map_err(|_| std::io::Error::other("the write was aborted"))?
+        holdfast_core::runtime::blocking(move || fs.write_atomically(&path, &content))
+            .await
+            .map_err(|_| std::io::Error::other("the write was aborted"))?
     }
 
     /// Reads a file that [`Self::write_file`] has written.
     pub async fn read_file(&self, name: &'static str) -> std::io::Result<Vec<u8>> {
-        let fs = self.0.data_dir.fs().clone();
-        let path = self.0.data_dir.path().join(name);
-        let read = holdfast_core::runtime::blocking(move || fs.read_file(&path));
-        read.await.map_err(|_| std::io::Error::other("the read was aborted"))?
+        let fs = self.inner.data_dir.fs().clone();
+        let path = self.inner.data_dir.path().join(name);
+        holdfast_core::runtime::blocking(move || fs.read_file(&path))
+            .await
+            .map_err(|_| std::io::Error::other("the read was aborted"))?
     }
 
     /// Sets what this node's status reports state about the replicated settings.
     pub fn set_settings_status(&self, revision: u64, error: String) {
-        *self.0.settings.lock() = (revision, error);
+        *self.inner.settings.lock() = SettingsStatus { revision, error };
     }
 
     /// Marks the node as permanently failed. The first reason is kept, and a WAL failure takes
     /// precedence over `reason`.
     pub fn fail(&self, reason: &str) {
-        let wal_failure = self.0.link.wal.failure().map(|error| error.to_string());
-        self.0.failed.send_if_modified(|failed| {
-            let is_first = failed.is_none();
-            failed.get_or_insert_with(|| wal_failure.unwrap_or_else(|| reason.to_owned()));
-            is_first
+        let wal_failure = self.inner.link.wal.failure().map(|error| error.to_string());
+        self.inner.failed.send_if_modified(|failed| {
+            if failed.is_some() {
+                return false;
+            }
+
+            *failed = Some(wal_failure.unwrap_or_else(|| reason.to_owned()));
+            true
         });
     }
 
     /// Returns true if the node has failed or is shutting down.
     pub(crate) fn is_stopping(&self) -> bool {
-        self.0.failed.borrow().is_some() || self.0.draining.load(Ordering::Relaxed)
+        self.inner.failed.borrow().is_some() || self.inner.draining.load(Ordering::Relaxed)
     }
 }

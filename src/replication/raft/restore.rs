@@ -1,10 +1,10 @@
 //! Restores a cluster from a backup, and creates a backup from a surviving data directory. Both
 //! operations are offline.
 //!
-//! Both run the state machine over entries that no majority has, because only the state machine
-//! keeps the membership, the audit log's hash chain and the digest consistent. A restored cluster
-//! is therefore an ordinary cluster whose log starts after a snapshot, and whose only member is the
-//! server on which it was restored.
+//! Both operations apply entries that no majority has committed. They use the state machine for
+//! that, because only it keeps the membership, the audit log's hash chain and the digest
+//! consistent. A restored cluster is therefore an ordinary cluster whose log starts after a
+//! snapshot, and whose only member is the server on which it was restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -138,9 +138,9 @@ pub struct RestoreTarget {
 
 /// Returns a random node id for the first server of a restored cluster.
 ///
-/// The id cannot be derived from the backup: another restore of that backup, and servers that
-/// joined after it was taken, would get the same ids. The id ends in 001, so that 998 servers can
-/// follow it before their ids reach those of another restore.
+/// The id is random because an id derived from the backup could collide: with another restore of
+/// that backup, or with servers that joined after the backup was taken. The id ends in 001, so that
+/// 998 more servers can be numbered before their ids reach those of another restore.
 pub fn restored_node_id() -> NodeId {
     let block = holdfast_core::runtime::random_uuid().as_u64_pair().1 % 999_999 + 1;
     NodeId::new(block * 1000 + 1)
@@ -168,8 +168,8 @@ impl PendingRestore {
         size: u64,
         content: &mut dyn Read,
     ) -> Result<Self, RestoreError> {
-        // This refusal comes first, because 0.2.0 could not use a directory that this program
-        // began.
+        // Refuse a backup of 0.1.0 before touching the data directory. That backup must be restored
+        // with 0.2.0, which could not use a directory that this program has initialised.
         let mut start = [0; START_OF_0_1.len()];
         let start_read = content.read_exact(&mut start);
         if start == START_OF_0_1 {
@@ -178,7 +178,8 @@ impl PendingRestore {
 
         let expected = ExpectedIdentity { cluster: target.cluster, node: target.id };
         let data_dir = DataDir::begin_restore(fs.clone(), &target.data_dir, expected)?;
-        // A corrupt backup leaves the directory marked, so that no server starts empty on it.
+        // Report a read error only after the directory is marked as being restored, so that no
+        // server starts on it with an empty state.
         start_read.map_err(RestoreError::Unreadable)?;
 
         let snapshots = Snapshots::open(fs.clone(), &data_dir.snapshots())?;
@@ -190,7 +191,8 @@ impl PendingRestore {
         }
 
         let state_store = StateStore::open(&data_dir.state_store(), StateStoreOptions::default())?;
-        let records = load(&state_store, &target, size, &mut start.as_slice().chain(content))?;
+        let records =
+            load_snapshot(&state_store, &target, size, &mut start.as_slice().chain(content))?;
         let state_store = Arc::new(state_store);
         Ok(Self { fs, target, data_dir, snapshots, records, state_store })
     }
@@ -206,9 +208,10 @@ impl PendingRestore {
     }
 
     /// Makes this server the only member, applies `commands`, and marks the data directory as ready
-    /// for the server to start. With `backup_key`, the server can write backups before it is
-    /// unsealed for the first time. `progress` follows the server's first snapshot, which is
-    /// derived from the backup's. `content` must yield the same bytes as it did for `begin`.
+    /// for the server to start. `backup_key` is stored so that the server can write backups before
+    /// it is unsealed for the first time. The server's first snapshot is built from the backup's
+    /// snapshot, and `progress` is called during that build. `content` must yield the same bytes as
+    /// it did for `begin`.
     ///
     /// # Errors
     /// Fails if a command is rejected or the disk fails. The directory then remains unusable.
@@ -221,28 +224,29 @@ impl PendingRestore {
         progress: &mut (dyn FnMut(SnapshotProgress) + Send),
     ) -> Result<StateMeta, RestoreError> {
         let store = Arc::clone(&self.state_store);
-        let recorded = Arc::new(RecordingStore { store, changes: Mutex::default() });
-        let mut machine = Machine::open_for_restore(Arc::clone(&recorded))?;
+        let recorder = Arc::new(RecordingStore { store, changes: Mutex::default() });
+        let mut machine = Machine::open_for_restore(Arc::clone(&recorder))?;
         let last = machine.meta().position.ok_or(RestoreError::Empty)?;
         let first = Position { term: last.term, index: last.index.saturating_add(1) };
 
         let now = commands.last().map_or(machine.meta().time, |last| last.time);
         let root_key = RootKeyId::of(backup_key.authority().root_check());
-        let supersede = self.supersede(machine.meta(), root_key, now)?;
+        let supersede = self.supersede_command(machine.meta(), root_key, now)?;
 
         let commands = commands
             .iter()
             .chain([&supersede])
             .map(|command| Entry::Command(encode_unproposed(command)));
-        let entries = std::iter::once(self.membership(first)?).chain(commands);
+        let entries = std::iter::once(self.membership_entry(first)?).chain(commands);
         let positions = (first.index..).map(|index| Position { index, ..first });
-        for applied in machine.apply(positions.zip(entries))? {
+        let results = machine.apply(positions.zip(entries))?;
+        for applied in results {
             applied.outcome?;
         }
         let state_meta = machine.meta().clone();
 
         let base = SnapshotReader::new(Box::new(content), size, Path::new("in the backup"))?;
-        let changes = std::mem::take(&mut *recorded.changes.lock());
+        let changes = std::mem::take(&mut *recorder.changes.lock());
         self.snapshots.build_from(&self.state_store, base, changes, progress)?;
         self.begin_log(state_meta.position.unwrap_or(last))?;
 
@@ -254,27 +258,29 @@ impl PendingRestore {
     }
 
     /// Returns the command that records the members of the backup as former servers.
-    fn supersede(
+    fn supersede_command(
         &self,
         backup: &StateMeta,
         root_key: RootKeyId,
         time: Timestamp,
     ) -> io::Result<Command> {
         let members = decode_stored_membership(&backup.membership).map_err(io::Error::other)?;
-        let servers = members.nodes().map(|(_, member)| {
-            let address = Text::name("peer_address", member.peer_address.clone());
-            Ok(FormerServer {
-                node: member.id,
-                incarnation: member.incarnation,
-                addresses: vec![address.map_err(io::Error::other)?],
-                backup: backup.position.unwrap_or_default(),
-                backup_time: backup.time,
-                root_key,
-                order: None,
-                is_fenced: false,
+        let servers = members
+            .nodes()
+            .map(|(_, member)| {
+                let address = Text::name("peer_address", member.peer_address.clone());
+                Ok(FormerServer {
+                    node: member.id,
+                    incarnation: member.incarnation,
+                    addresses: vec![address.map_err(io::Error::other)?],
+                    backup: backup.position.unwrap_or_default(),
+                    backup_time: backup.time,
+                    root_key,
+                    order: None,
+                    is_fenced: false,
+                })
             })
-        });
-        let servers = servers.collect::<io::Result<_>>()?;
+            .collect::<io::Result<_>>()?;
 
         Ok(Command {
             salt: holdfast_core::runtime::random_salt(),
@@ -288,7 +294,7 @@ impl PendingRestore {
         })
     }
 
-    fn membership(&self, at: Position) -> Result<Entry, RestoreError> {
+    fn membership_entry(&self, position: Position) -> Result<Entry, RestoreError> {
         let RestoreTarget { id, peer_address, client_address, .. } = &self.target;
         let member = Member {
             id: *id,
@@ -298,9 +304,9 @@ impl PendingRestore {
         };
 
         let members = BTreeMap::from([(id.get(), member)]);
-        let membership = Membership::new(vec![BTreeSet::from([id.get()])], members);
-        let membership = membership.map_err(io::Error::other)?;
-        let stored = StoredMembership::new(Some(log_id(at)), membership);
+        let membership =
+            Membership::new(vec![BTreeSet::from([id.get()])], members).map_err(io::Error::other)?;
+        let stored = StoredMembership::new(Some(log_id(position)), membership);
         Ok(Entry::Membership { bytes: encode_stored_membership(&stored), members: [*id].into() })
     }
 
@@ -364,7 +370,7 @@ fn wait_until_durable(
 
 /// Loads a snapshot of `size` bytes into an empty state store, if `target` may restore it. Returns
 /// the number of records in each table.
-fn load(
+fn load_snapshot(
     store: &StateStore,
     target: &RestoreTarget,
     size: u64,
@@ -374,8 +380,8 @@ fn load(
         SnapshotError::Io(error) => RestoreError::Unreadable(error),
         other => other.into(),
     };
-    let reader = SnapshotReader::new(Box::new(&mut *content), size, Path::new("in the backup"));
-    let reader = reader.map_err(backup_error)?;
+    let reader = SnapshotReader::new(Box::new(&mut *content), size, Path::new("in the backup"))
+        .map_err(backup_error)?;
 
     let meta = reader.state_meta();
     meta.version.check(StateVersion::NEWEST)?;
@@ -388,10 +394,12 @@ fn load(
     }
 
     let mut counts = BTreeMap::new();
-    let loaded = reader.stage_in(store, &mut |records, _| {
-        records.iter().for_each(|(table, _)| *counts.entry(*table).or_default() += 1);
-    });
-    store.switch_to(loaded.map_err(backup_error)?)?;
+    let staged_state = reader
+        .stage_in(store, &mut |records, _| {
+            records.iter().for_each(|(table, _)| *counts.entry(*table).or_default() += 1);
+        })
+        .map_err(backup_error)?;
+    store.switch_to(staged_state)?;
 
     // Reading to the end also authenticates the backup's last chunk.
     match content.read(&mut [0]).map_err(RestoreError::Unreadable)? {
@@ -436,7 +444,7 @@ pub fn salvage(fs: Fs, from: &Path, work: &Path) -> Result<Salvaged, RestoreErro
     }
 
     for part in ["wal", "snapshots"] {
-        copy(&fs, &from.join(part), &work.join(part))?;
+        copy_files(&fs, &from.join(part), &work.join(part))?;
     }
 
     let options = WalOptions { must_exist: true, ..WalOptions::default() };
@@ -445,23 +453,25 @@ pub fn salvage(fs: Fs, from: &Path, work: &Path) -> Result<Salvaged, RestoreErro
             let options = WalOptions { cut_at_damage: true, ..options };
             (Wal::open(fs.clone(), &work.join("wal"), options)?, Some(damage.to_string()))
         }
-        opened => (opened?, None),
+        result => (result?, None),
     };
 
     let snapshots = Snapshots::open(fs.clone(), &work.join("snapshots"))?;
     let options = StateStoreOptions::default();
     let bounds = bounds_of(&wal);
-    let open = |name| recovery::open_state_store(&work.join(name), options, bounds, &snapshots);
-    let opened = match open("state") {
-        // The state store is the last resort, because the snapshots are authoritative.
+    let open_store =
+        |name| recovery::open_state_store(&work.join(name), options, bounds, &snapshots);
+    let result = match open_store("state") {
+        // No snapshot fits the log. Only in this case is the directory's state store used, because
+        // snapshots are authoritative.
         Err(RecoveryError::Unrecoverable { .. }) => {
             copy_tree(&from.join("state"), &work.join("copied-state"))?;
-            open("copied-state")
+            open_store("copied-state")
         }
-        opened => opened,
+        result => result,
     };
 
-    let state_store = Arc::new(opened.map_err(|error| match error {
+    let state_store = Arc::new(result.map_err(|error| match error {
         RecoveryError::Unrecoverable { .. } | RecoveryError::LogShortened { .. } => {
             RestoreError::IncompleteDataDir
         }
@@ -475,12 +485,14 @@ pub fn salvage(fs: Fs, from: &Path, work: &Path) -> Result<Salvaged, RestoreErro
         if entries.is_empty() {
             break;
         }
-        machine.apply(entries.into_iter().map(from_log).collect::<io::Result<Vec<_>>>()?)?;
+        let entries = entries.into_iter().map(from_log).collect::<io::Result<Vec<_>>>()?;
+        machine.apply(entries)?;
     }
 
     let keyring = query::keyring(&*state_store)?.ok_or(RestoreError::Empty)?;
+    let snapshot = snapshots.build(&state_store)?;
     Ok(Salvaged {
-        snapshot: snapshots.build(&state_store)?,
+        snapshot,
         meta: machine.meta().clone(),
         cluster: keyring.cluster,
         root_check: keyring.root_check,
@@ -513,7 +525,7 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn copy(fs: &Fs, from: &Path, to: &Path) -> io::Result<()> {
+fn copy_files(fs: &Fs, from: &Path, to: &Path) -> io::Result<()> {
     fs.create_dir_all(to)?;
     for name in fs.read_dir(from)? {
         let source = fs.open(&from.join(&name), OpenMode::Read)?;

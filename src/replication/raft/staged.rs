@@ -68,7 +68,7 @@ pub struct TestHooks {
     pub tamper: Mutex<Option<ResultTamperer>>,
     /// Overrides the time since the last quorum acknowledgement.
     pub age: Mutex<Option<Duration>>,
-    /// Overrides how much older the applied state is than that acknowledgement.
+    /// Overrides how much older the applied state is than the last quorum acknowledgement.
     pub apply_lag: Mutex<Option<Duration>>,
     /// Overrides whether the clock is known to be far ahead, and far behind.
     pub clock_off: Mutex<Option<ClockOff>>,
@@ -102,6 +102,8 @@ impl TestHooks {
                     link.commit(&other).await.outcome.unwrap();
                 }
 
+                // Without a tamper function there is nothing more to simulate, so return `None` and
+                // let the caller write the command normally.
                 self.tamper.lock().as_ref()?;
                 link.raft.write(command.clone()).await.ok().unwrap()
             }

@@ -78,9 +78,9 @@ pub enum StartError {
     Raft(String),
 }
 
-/// Converts a size in bytes to `usize`. It saturates, because no machine has more memory than it
-/// can address.
-fn in_memory(bytes: u64) -> usize {
+/// Converts a size in bytes to `usize`. A size that does not fit becomes `usize::MAX`, which is as
+/// good, because no machine has more memory than it can address.
+fn saturating_to_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
@@ -92,14 +92,14 @@ fn storage_options(
 ) -> (WalOptions, StateStoreOptions) {
     let wal = WalOptions {
         segment_bytes: sizes.wal_segment_bytes,
-        cache_bytes: in_memory(sizes.wal_cache_bytes),
+        cache_bytes: saturating_to_usize(sizes.wal_cache_bytes),
         // I7: a node that has been a member must have a log.
         must_exist: joined,
         cut_at_damage: false,
         inline: simulated,
     };
     let state_store = StateStoreOptions {
-        overlay_bytes: in_memory(sizes.overlay_bytes),
+        overlay_bytes: saturating_to_usize(sizes.overlay_bytes),
         overlay_age: sizes.overlay_age,
         cache_bytes: sizes.state_store_cache_bytes,
         max_records_verified_upfront: MAX_RECORDS_CHECKED_AT_STARTUP,
@@ -123,7 +123,7 @@ fn open_wal(data_dir: &DataDir, options: WalOptions) -> Result<Wal, StartError> 
     Ok(wal)
 }
 
-async fn peers(
+async fn create_peers(
     identity: Identity,
     options: &NodeOptions,
     clock: &SharedClock,
@@ -132,8 +132,10 @@ async fn peers(
     let dial = match simulated {
         None => {
             let files = options.tls.clone();
-            let dial = holdfast_core::runtime::blocking(move || TlsDial::new(identity, &files));
-            Arc::new(dial.await.map_err(|error| StartError::Raft(error.to_string()))??)
+            let dial = holdfast_core::runtime::blocking(move || TlsDial::new(identity, &files))
+                .await
+                .map_err(|error| StartError::Raft(error.to_string()))??;
+            Arc::new(dial)
         }
         Some(dial) => dial,
     };
@@ -215,20 +217,25 @@ impl Node {
 
         let bounds = bounds_of(&wal);
         let dir = data_dir.state_store();
-        let view = Arc::new(match &simulated {
-            None => recovery::open_state_store(&dir, store_options, bounds, &snapshots),
-            Some(_) => recovery::open_state_store_in_memory(store_options, bounds, &snapshots),
-        }?);
+        let view = match &simulated {
+            None => recovery::open_state_store(&dir, store_options, bounds, &snapshots)?,
+            Some(_) => recovery::open_state_store_in_memory(store_options, bounds, &snapshots)?,
+        };
         let (machine, applied) =
-            StateMachine::open(view, snapshots.clone(), &wal, options.supported_version)?;
+            StateMachine::open(Arc::new(view), snapshots.clone(), &wal, options.supported_version)?;
 
-        let names = simulated.is_none().then(|| SavedAddresses::load(fs, data_dir.path()));
-        let peers = peers(identity, &options, &clock, simulated).await?;
+        let names = if simulated.is_none() {
+            Some(SavedAddresses::load(fs, data_dir.path()))
+        } else {
+            None
+        };
+        let peers = create_peers(identity, &options, &clock, simulated).await?;
 
         let config = configure(&options.times, &options.sizes).map_err(StartError::Times)?;
         let log = LogStore::new(wal.clone(), data_dir.joined());
-        let raft = Consensus::start(options.id, config, Network::new(peers.clone()), log, machine);
-        let raft = raft.await.map_err(StartError::Raft)?;
+        let raft = Consensus::start(options.id, config, Network::new(peers.clone()), log, machine)
+            .await
+            .map_err(StartError::Raft)?;
 
         raft.set_voting(!copied);
         peers.disk_copy.set_copy(copied);
@@ -236,7 +243,7 @@ impl Node {
 
         let time = TimeGuard::new(clock);
         let link = Arc::new(LeaderLink::new(raft, peers, wal, applied.clone(), time));
-        let node = Self(Arc::new(Inner {
+        let inner = Arc::new(Inner {
             identity,
             options,
             barrier: start_read_barrier(link.clone()),
@@ -263,7 +270,8 @@ impl Node {
             snapshot_lock: tokio::sync::Mutex::default(),
             faults: Faults::default(),
             freezer,
-        }));
+        });
+        let node = Self { inner };
 
         guard::start(&node, names);
         Ok(node)
@@ -299,9 +307,8 @@ fn wire_up_peers(
             let raft = raft.clone();
             let peers = peers.clone();
             tokio::spawn(async move {
-                if raft.allow_revert(member).await
-                    && let Some(peers) = peers.upgrade()
-                {
+                let is_allowed = raft.allow_revert(member).await;
+                if is_allowed && let Some(peers) = peers.upgrade() {
                     peers.record_reverted(member);
                 }
             });

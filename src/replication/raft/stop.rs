@@ -13,17 +13,18 @@ const ELECTION_GRACE_DELAY: Duration = Duration::from_millis(300);
 impl Node {
     /// Stops accepting proposals, and transfers leadership if this node is the leader.
     pub async fn drain(&self) {
-        self.0.draining.store(true, Ordering::Relaxed);
+        self.inner.draining.store(true, Ordering::Relaxed);
 
-        let leads = self.0.link.leader().is_some_and(|leader| leader.id == self.0.identity.id);
+        let leads =
+            self.inner.link.leader().is_some_and(|leader| leader.id == self.inner.identity.id);
         if !leads {
             return;
         }
 
         tokio::select! {
             biased;
-            handed = self.0.link.change_here(Change::Transfer(None)) => {
-                if let Err(error) = handed {
+            transfer = self.inner.link.change_here(Change::Transfer(None)) => {
+                if let Err(error) = transfer {
                     tracing::warn!(
                         %error,
                         event = "raft.shutdown_transfer_failed",
@@ -38,7 +39,7 @@ impl Node {
     /// Returns shortly after this node has stopped being the leader. By then another node is a
     /// candidate, and the election is up to the remaining nodes.
     async fn wait_until_stepped_down(&self) {
-        let mut leadership = self.0.link.raft.watch_leadership();
+        let mut leadership = self.inner.link.raft.watch_leadership();
         while leadership.current_and_mark_seen().state.is_leader() {
             if leadership.changed().await.is_err() {
                 return;
@@ -53,7 +54,7 @@ impl Node {
         self.thaw().await;
         super::guard::moved::persist_addresses(self).await;
 
-        if let Err(error) = self.0.link.raft.shutdown().await {
+        if let Err(error) = self.inner.link.raft.shutdown().await {
             tracing::error!(
                 %error,
                 event = "raft.shutdown_failed",
@@ -61,20 +62,21 @@ impl Node {
             );
         }
 
-        let view = self.0.applied.state_store.clone();
-        let wal = self.0.link.wal.clone();
-        let closed = holdfast_core::runtime::blocking(move || {
-            let closed = view.close_clean();
+        let view = self.inner.applied.state_store.clone();
+        let wal = self.inner.link.wal.clone();
+        let close_result = holdfast_core::runtime::blocking(move || {
+            let close_result = view.close_clean();
             wal.close();
-            closed
+            close_result
         })
         .await;
 
-        match closed {
+        match close_result {
             Ok(Ok(())) => {
-                // A thread that waits for a hung mount can keep the process and its locks after the
-                // exit, and the next server must still be able to start.
-                self.0.data_dir.unlock();
+                // Unlock explicitly. A thread that is blocked on a hung mount can keep the process,
+                // and therefore its locks, alive after the exit. The next server could then not
+                // start.
+                self.inner.data_dir.unlock();
                 tracing::info!("the data directory was closed cleanly");
             }
             Ok(Err(error)) => {

@@ -85,22 +85,29 @@ impl TimeGuard {
         self.clock.now()
     }
 
-    /// Returns the wall clock, or the majority's if this node's is far behind, and the cluster's
-    /// elapsed time. `applied_ms` is the elapsed time in the applied state.
+    /// Returns the wall-clock time and the cluster's elapsed time. If this node's clock is far
+    /// behind a majority's, the wall-clock time is corrected to the majority's. `applied_ms` is the
+    /// elapsed time in the applied state.
     ///
     /// The elapsed time continues from the highest value that this node has seen. It therefore
     /// survives a change of leader, and is never more than the time that has really passed.
     pub(crate) fn reading(&self, applied_ms: u64) -> holdfast_state::ClockReading {
         let monotonic = self.started.elapsed().saturating_add(self.clock.skipped());
+
+        // The conversion cannot fail, because the milliseconds of any `Duration` fit in an `i128`.
         let monotonic_ms = i128::try_from(monotonic.as_millis()).unwrap_or_default();
         let seen_ms = i128::from(applied_ms) - monotonic_ms;
 
+        // The offset converts this node's monotonic clock to the cluster's elapsed time. Keeping
+        // the largest offset seen so far ensures that the elapsed time never goes backwards.
         let mut known_ms = self.elapsed_offset_ms.lock();
         let offset_ms = known_ms.map_or(seen_ms, |known| known.max(seen_ms));
         *known_ms = Some(offset_ms);
 
         let wall =
             self.now().as_millis().saturating_add(self.correction_ms.load(Ordering::Relaxed));
+
+        // The elapsed time is never negative, because `offset_ms` is at least `seen_ms`.
         holdfast_state::ClockReading {
             wall: Timestamp::from_millis(wall),
             elapsed_ms: u64::try_from(offset_ms + monotonic_ms).unwrap_or(applied_ms),
@@ -144,8 +151,8 @@ impl TimeGuard {
             return Err(Refusal::ClockAhead);
         }
 
-        // To a clock that is far behind, all other clocks appear to be ahead. The majority's time
-        // is used in that case.
+        // If this node's clock is far behind, every correct timestamp appears to be far ahead. Add
+        // the known lag first, so that correct timestamps are not refused.
         let behind_ms = self.behind_ms.load(Ordering::Relaxed);
         let now = Timestamp::from_millis(self.now().as_millis().saturating_add(behind_ms));
         match codec::command_time(command) {
@@ -158,10 +165,10 @@ impl TimeGuard {
     /// records whether it is far ahead or behind. A majority is more than half of `members`, which
     /// includes this node.
     ///
-    /// `recorded` is the state's accepted time. It lets a node whose clock is years behind detect
-    /// the skew, although it cannot reach any peer because it considers every certificate not yet
-    /// valid. It is ignored if another clock agrees with this node's, because no other leader would
-    /// be better then.
+    /// `recorded` is the time that the replicated state has accepted. A node whose clock is years
+    /// behind considers every certificate not yet valid, so it cannot reach any peer. Comparing its
+    /// clock with `recorded` still reveals the skew. `recorded` is ignored if another member's
+    /// clock agrees with this node's, because no other leader would be better then.
     pub(crate) fn compare(&self, others: &[Timestamp], members: usize, recorded: Timestamp) {
         let reading = ClockReading::take(&self.clock);
         let now = reading.wall;
@@ -176,9 +183,10 @@ impl TimeGuard {
         let is_outvoted = later.len() > members / 2;
         let correct_time = if is_outvoted {
             later.into_iter().min()
-        } else {
+        } else if !another_agrees && is_far_ahead(lower_bound, now) {
             Some(lower_bound)
-                .filter(|lower_bound| !another_agrees && is_far_ahead(*lower_bound, now))
+        } else {
+            None
         };
 
         let behind_ms = correct_time
@@ -187,12 +195,14 @@ impl TimeGuard {
         self.correction_ms.store(if is_outvoted { behind_ms } else { 0 }, Ordering::Relaxed);
 
         let clocks_behind = others.iter().filter(|other| is_far_ahead(now, **other)).count();
-        // A missing answer does not show that the clock was corrected, so the alarm continues while
-        // all answers disagree. A clock that is far behind the replicated time is not believed: its
-        // node does not lead either, and one of the two must.
-        let disagrees =
-            |other: &Timestamp| is_far_ahead(now, *other) && !is_far_ahead(lower_bound, *other);
-        let is_still_ahead = self.clock_is_ahead() && members > 1 && others.iter().all(disagrees);
+        // A missing answer does not show that this node's clock was corrected. A clock that was
+        // found to be ahead therefore keeps that status while it is far ahead of every clock that
+        // answered. The exception is an answer that is itself far behind the replicated time: the
+        // node that gave it will not lead, so this node must remain able to.
+        let all_disagree = others
+            .iter()
+            .all(|other| is_far_ahead(now, *other) && !is_far_ahead(lower_bound, *other));
+        let is_still_ahead = self.clock_is_ahead() && members > 1 && all_disagree;
         let is_ahead = clocks_behind > members / 2 || is_still_ahead;
         self.clock_is_ahead.store(is_ahead, Ordering::Relaxed);
 

@@ -10,11 +10,12 @@ use super::api::{Member, RaftError, Refusal};
 use super::transport::link::LeaderLink;
 
 impl LeaderLink {
-    /// Refuses a log entry at which a server would stop. The state version never decreases, so an
-    /// entry that passes here also passes when it is applied.
+    /// Refuses a log entry that a server could not apply, because that server would stop. The state
+    /// version never decreases, so an entry that passes here also passes when it is applied.
     ///
-    /// If the entry raises the version, the caller holds the returned lock during the proposal, so
-    /// that no server joins that was not asked.
+    /// If the entry raises the version, this returns the membership lock. The caller must hold it
+    /// during the proposal, so that no server can join without having confirmed that it supports
+    /// the version.
     pub(crate) async fn check_entry(
         &self,
         entry: &Bytes,
@@ -26,8 +27,9 @@ impl LeaderLink {
             Err(error) => error,
         };
 
-        // A new leader may not have applied the entry with which its predecessor raised the
-        // version.
+        // The check may have used an outdated version: a new leader may not yet have applied the
+        // entry with which its predecessor raised the version. Catch up first, and let the caller
+        // retry if the version has changed.
         let read = Box::pin(self.read_index_as_leader()).await.ok_or(AttemptError::NotProposed)?;
         let mut applied = self.applied.subscribe();
         let is_current = applied.wait_for(|applied| *applied >= Some(read.index)).await.is_ok();
@@ -53,15 +55,16 @@ impl LeaderLink {
         &self,
         version: StateVersion,
     ) -> Result<MutexGuard<'_, ()>, AttemptError> {
-        // The proposal is retried instead of waiting, because its clock reading would become stale.
+        // If the lock is taken, let the caller retry instead of waiting, because the clock reading
+        // in the command would become stale during the wait.
         let no_joins = self.membership_lock.try_lock().map_err(|_| AttemptError::NotProposed)?;
 
-        let term = || self.raft.current_metrics().current_term;
-        let initial_term = term();
+        let read_term = || self.raft.current_metrics().current_term;
+        let initial_term = read_term();
         match self.member_without_support(version).await {
             Some(node) => Err(AttemptError::Final(RaftError::Refused(Refusal::OldMember(node)))),
-            // Another leader may have added a member in the meantime.
-            None if term() != initial_term => Err(AttemptError::NotProposed),
+            // If the term has changed, another leader may have added a member that was not asked.
+            None if read_term() != initial_term => Err(AttemptError::NotProposed),
             None => Ok(no_joins),
         }
     }
@@ -81,8 +84,8 @@ impl LeaderLink {
             };
             (supported_version >= version).then_some(member.id)
         });
-        let supporting = futures::future::join_all(queries).await;
+        let supporters = futures::future::join_all(queries).await;
 
-        members.iter().map(|member| member.id).find(|id| !supporting.contains(&Some(*id)))
+        members.iter().map(|member| member.id).find(|id| !supporters.contains(&Some(*id)))
     }
 }

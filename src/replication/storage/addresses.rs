@@ -54,7 +54,7 @@ impl Addresses {
         }
 
         let addresses = match read_checked(fs, &file) {
-            Ok(text) => read(&text),
+            Ok(text) => parse_addresses(&text),
             Err(LayoutError::Damaged { .. }) => None,
             Err(error) => return Err(error),
         };
@@ -77,7 +77,8 @@ impl Addresses {
     /// member.
     pub fn set_override(&mut self, id: NodeId, address: &str) -> bool {
         let Some(member) = self.by_node.get_mut(&id) else { return false };
-        member.overridden = (member.recorded != address).then(|| address.to_owned());
+        member.overridden =
+            if member.recorded == address { None } else { Some(address.to_owned()) };
         true
     }
 
@@ -89,11 +90,13 @@ impl Addresses {
         log_index: u64,
         members: impl IntoIterator<Item = (NodeId, &'a str)>,
     ) -> Self {
-        let by_node = members.into_iter().map(|(id, recorded)| {
-            let overridden = self.override_for(id, recorded).map(str::to_owned);
-            (id, MemberAddress { recorded: recorded.to_owned(), overridden })
-        });
-        let by_node: BTreeMap<_, _> = by_node.collect();
+        let by_node: BTreeMap<_, _> = members
+            .into_iter()
+            .map(|(id, recorded)| {
+                let overridden = self.override_for(id, recorded).map(str::to_owned);
+                (id, MemberAddress { recorded: recorded.to_owned(), overridden })
+            })
+            .collect();
 
         if log_index < self.log_index || by_node.is_empty() {
             self.clone()
@@ -111,11 +114,14 @@ impl Addresses {
         committed: LoggedAddress<'_>,
         last: LoggedAddress<'_>,
     ) -> Option<String> {
-        let known = self.by_node.get(&id).filter(|_| committed.log_index < self.log_index);
-        let recorded = known.map_or(committed, |member| LoggedAddress {
-            log_index: self.log_index,
-            address: &member.recorded,
-        });
+        // If this file was saved from a later membership than the committed one that the caller
+        // knows, the address in the file is the newer one.
+        let recorded = match self.by_node.get(&id) {
+            Some(member) if committed.log_index < self.log_index => {
+                LoggedAddress { log_index: self.log_index, address: &member.recorded }
+            }
+            _ => committed,
+        };
         let is_moving = last.log_index > recorded.log_index && last.address != recorded.address;
 
         match self.override_for(id, recorded.address) {
@@ -157,14 +163,14 @@ impl DataDir {
     }
 }
 
-fn read(text: &str) -> Option<Addresses> {
+fn parse_addresses(text: &str) -> Option<Addresses> {
     let mut lines = text.lines();
     let log_index = lines.next()?.strip_prefix("entry ")?.parse().ok()?;
-    let by_node = lines.map(read_line).collect::<Option<_>>()?;
+    let by_node = lines.map(parse_member_line).collect::<Option<_>>()?;
     Some(Addresses { log_index, by_node })
 }
 
-fn read_line(line: &str) -> Option<(NodeId, MemberAddress)> {
+fn parse_member_line(line: &str) -> Option<(NodeId, MemberAddress)> {
     let mut words = line.split(' ');
     let id = NodeId::new(words.next()?.parse().ok()?);
     let member = MemberAddress {

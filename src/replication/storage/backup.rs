@@ -49,7 +49,7 @@ pub enum BackupError {
     /// The file has the generated name of another backup.
     #[error("it is another backup than its name states")]
     Renamed,
-    /// The backup names another root key than the given one.
+    /// The backup needs a different root key from the one that the caller gave.
     #[error(
         "it needs root key {needed}, and the given one is {given}: use the root key that was \
          current when the backup was created"
@@ -80,8 +80,8 @@ impl BackupWriter {
     fn begin(key: &BackupKey, manifest: &BackupManifest) -> io::Result<Self> {
         let manifest = manifest.encode_to_vec();
         let length = u32::try_from(manifest.len()).map_err(io::Error::other)?;
-        let begun = key.begin_backup(&manifest, &mut system_rng());
-        let (envelope, cipher) = begun.map_err(io::Error::other)?;
+        let (envelope, cipher) =
+            key.begin_backup(&manifest, &mut system_rng()).map_err(io::Error::other)?;
 
         let header: [&[u8]; 4] = [MAGIC, &length.to_le_bytes(), &manifest, &envelope.to_bytes()];
         let compressor = zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?;
@@ -101,7 +101,8 @@ impl BackupWriter {
         self.encrypt_full_chunks()?;
 
         let last = std::mem::take(self.compressor.get_mut());
-        self.encrypt(last, true)?;
+        let is_last = true;
+        self.encrypt(last, is_last)?;
         Ok(self.output)
     }
 
@@ -109,7 +110,8 @@ impl BackupWriter {
         while self.compressor.get_ref().len() >= CHUNK_BYTES {
             let rest = self.compressor.get_mut().split_off(CHUNK_BYTES);
             let chunk = std::mem::replace(self.compressor.get_mut(), rest);
-            self.encrypt(chunk, false)?;
+            let is_last = false;
+            self.encrypt(chunk, is_last)?;
         }
         Ok(())
     }
@@ -180,7 +182,8 @@ impl Iterator for BackupStream {
     type Item = io::Result<Vec<u8>>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.writer.take().map(|writer| self.next_piece(writer))
+        let writer = self.writer.take()?;
+        Some(self.next_piece(writer))
     }
 }
 
@@ -198,18 +201,21 @@ pub struct BackupHeader {
 impl BackupHeader {
     /// Reads the header from the start of a backup file.
     pub fn read(input: &mut impl Read) -> Result<Self, BackupError> {
-        let mut read = |length: usize| {
+        let mut read_exactly = |length: usize| {
             let bytes = read_up_to(input, length)?;
             if bytes.len() == length { Ok(bytes) } else { Err(BackupError::Malformed) }
         };
 
-        let start = read(MAGIC.len() + 4)?;
-        let length = start.strip_prefix(MAGIC).and_then(|length| length.try_into().ok());
-        let length = length.and_then(|length| usize::try_from(u32::from_le_bytes(length)).ok());
-        let length = length.filter(|length| *length <= MAX_MANIFEST_BYTES);
+        let start = read_exactly(MAGIC.len() + 4)?;
+        let length = start
+            .strip_prefix(MAGIC)
+            .and_then(|length| length.try_into().ok())
+            .and_then(|length| usize::try_from(u32::from_le_bytes(length)).ok())
+            .filter(|length| *length <= MAX_MANIFEST_BYTES)
+            .ok_or(BackupError::Malformed)?;
 
-        let encoded = read(length.ok_or(BackupError::Malformed)?)?;
-        let envelope = read(BackupEnvelope::BYTES)?;
+        let encoded = read_exactly(length)?;
+        let envelope = read_exactly(BackupEnvelope::BYTES)?;
         Self::parse(encoded, &envelope).ok_or(BackupError::Malformed)
     }
 
@@ -249,7 +255,8 @@ impl BackupHeader {
     }
 
     /// Verifies the header's signature, and returns a reader of the snapshot. `rest` is the file
-    /// after the header. The reader yields only authentic bytes, and fails at any other.
+    /// after the header. The reader yields only authentic bytes, and fails at the first chunk that
+    /// is not authentic.
     ///
     /// # Errors
     /// Fails if the backup needs another root key or is not authentic.
@@ -260,8 +267,10 @@ impl BackupHeader {
         }
 
         let signer = NodeId::new(self.manifest.node_id);
-        let cipher = self.envelope.open(root, self.cluster, signer, &self.encoded);
-        let cipher = cipher.map_err(|_| BackupError::NotAuthentic)?;
+        let cipher = self
+            .envelope
+            .open(root, self.cluster, signer, &self.encoded)
+            .map_err(|_| BackupError::NotAuthentic)?;
 
         let chunks = ChunkReader { input: rest, cipher, chunk: Cursor::default(), ended: false };
 
@@ -295,6 +304,8 @@ impl<R: Read> Read for ChunkReader<R> {
         if !self.ended && self.chunk.position() == self.chunk.get_ref().len() as u64 {
             let full = CHUNK_BYTES + ChunkCipher::OVERHEAD_BYTES;
             let mut chunk = read_up_to(&mut self.input, full)?;
+
+            // The writer always ends with a chunk that is not full, even if that chunk is empty.
             let is_last = chunk.len() < full;
             self.cipher.decrypt(&mut chunk, is_last).map_err(|_| {
                 io::Error::new(io::ErrorKind::InvalidData, "its content is not what was signed")

@@ -49,7 +49,8 @@ impl DataDir {
         }
 
         let text = read_checked(fs, &file)?;
-        let missing = LayoutError::Damaged { file, problem: "it has no time" };
-        field(&text, "frozen_at_ms").map(Timestamp::from_millis).map(Some).ok_or(missing)
+        let millis = field(&text, "frozen_at_ms")
+            .ok_or(LayoutError::Damaged { file, problem: "it has no time" })?;
+        Ok(Some(Timestamp::from_millis(millis)))
     }
 }

@@ -63,11 +63,10 @@ fn opens(format: &[u8], identity: &[u8]) -> bool {
     let Ok(fs) = fs else { return false };
 
     let expected = ExpectedIdentity { cluster: CLUSTER, node: NodeId::new(3) };
-    let opened = DataDir::open_or_create(fs, dir, expected);
-    opened.is_ok_and(|opened| {
+    DataDir::open_or_create(fs, dir, expected).is_ok_and(|data_dir| {
         // A directory that has an identity keeps it: no new identity is generated.
         assert!(!identity.is_empty());
-        opened.identity().node == expected.node
+        data_dir.identity().node == expected.node
     })
 }
 
@@ -80,8 +79,8 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     let fs = SimFs::new();
     let dir = Path::new("/data");
     let expected = ExpectedIdentity { cluster: CLUSTER, node: NodeId::new(3) };
-    let mint = || Incarnation::from_bytes([7; 16]);
-    drop(DataDir::open_or_create_with(fs.clone(), dir, expected, mint).unwrap());
+    let mint_incarnation = || Incarnation::from_bytes([7; 16]);
+    drop(DataDir::open_or_create_with(fs.clone(), dir, expected, mint_incarnation).unwrap());
     let files = ["FORMAT", "IDENTITY"].map(|name| fs.read_file(&dir.join(name)).unwrap());
 
     let mut seeds = vec![("data_directory", "node-3".to_owned(), join(files))];

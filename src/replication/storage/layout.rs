@@ -45,7 +45,8 @@ use holdfast_core::fs::{self, File, Fs, OpenMode};
 use holdfast_state::StateVersion;
 pub use joined::JoinedMarker;
 
-/// The data directory layout version that this program writes and reads. Previews had lower ones.
+/// The data directory layout version that this program writes and reads. Preview releases used
+/// lower versions.
 pub const FORMAT: u32 = 3;
 
 const LOCK_FILE: &str = "LOCK";
@@ -143,16 +144,20 @@ impl DataDir {
     ) -> Result<(), LayoutError> {
         fs.check_owner(path)?;
         read_identity(fs, path, expected)?;
-        check_format(fs, path, true).map(drop)
+        let must_exist = true;
+        check_format(fs, path, must_exist)?;
+        Ok(())
     }
 
-    /// Fails if the directory has another layout, or needs rules that this program no longer has. A
-    /// damaged or missing `FORMAT` file passes, so that it does not prevent a backup of the last
-    /// disk. The state machine then stops at an entry whose rules it lacks.
+    /// Fails if the directory has another layout version, or if its log needs a state version that
+    /// this program no longer supports. A damaged or missing `FORMAT` file passes, so that it does
+    /// not prevent a backup of the last remaining disk. If the log is in fact too old, the state
+    /// machine stops at the first entry that it cannot apply.
     pub fn check_version(fs: &Fs, path: &Path) -> Result<(), LayoutError> {
-        match check_format(fs, path, false) {
-            Err(LayoutError::Damaged { .. }) => Ok(()),
-            checked => checked.map(drop),
+        let must_exist = false;
+        match check_format(fs, path, must_exist) {
+            Ok(_) | Err(LayoutError::Damaged { .. }) => Ok(()),
+            Err(error) => Err(error),
         }
     }
 
@@ -171,7 +176,7 @@ impl DataDir {
         let has_identity = names.iter().any(|name| name == IDENTITY_FILE);
         let unexpected =
             names.iter().find(|name| !ALLOWED_WITHOUT_IDENTITY.contains(&name.as_str()));
-        if let Some(example) = unexpected.filter(|_| !has_identity) {
+        if !has_identity && let Some(example) = unexpected {
             return Err(LayoutError::NoIdentity {
                 path: path.to_owned(),
                 example: example.clone(),
@@ -195,6 +200,9 @@ impl DataDir {
         } else {
             let identity =
                 Identity { cluster: expected.cluster, node: expected.node, incarnation: mint() };
+
+            // `IDENTITY` is written last. After a crash in between, the directory therefore still
+            // counts as new and is initialised again.
             fs.write_atomically(&path.join(FORMAT_FILE), &format_text(StateVersion::OLDEST))?;
             fs.write_atomically(&path.join(IDENTITY_FILE), &identity_text(&identity))?;
             identity
@@ -212,7 +220,8 @@ impl DataDir {
 
     /// Returns the oldest state version whose rules a replay of the log may need.
     pub(crate) fn log_version(&self) -> Result<StateVersion, LayoutError> {
-        check_format(&self.fs, &self.path, true)
+        let must_exist = true;
+        check_format(&self.fs, &self.path, must_exist)
     }
 
     /// Records that the log has no entry from before `version`.
@@ -240,15 +249,15 @@ impl DataDir {
 
     /// Marks the directory as an older copy of the node's data, so that it is never used again.
     pub fn mark_outdated(&self, reason: &str) -> io::Result<()> {
-        self.mark(OUTDATED_FILE, reason)
+        self.write_marker(OUTDATED_FILE, reason)
     }
 
     /// Marks the directory as newer than its cluster, so that no leader overwrites its log.
     pub fn mark_ahead(&self, reason: &str) -> io::Result<()> {
-        self.mark(AHEAD_FILE, reason)
+        self.write_marker(AHEAD_FILE, reason)
     }
 
-    fn mark(&self, name: &str, reason: &str) -> io::Result<()> {
+    fn write_marker(&self, name: &str, reason: &str) -> io::Result<()> {
         let text = with_checksum(format!("incarnation {}\n{reason}\n", self.identity.incarnation));
         self.fs.write_atomically(&self.path.join(name), &text)
     }
@@ -329,22 +338,27 @@ fn lock(fs: &Fs, path: &Path) -> Result<File, LayoutError> {
 /// Checks the `FORMAT` file, and returns the oldest state version that the log may need.
 fn check_format(fs: &Fs, path: &Path, must_exist: bool) -> Result<StateVersion, LayoutError> {
     let file = path.join(FORMAT_FILE);
-    let damaged = |problem| LayoutError::Damaged { file: file.clone(), problem };
+    let damaged_file_error = |problem| LayoutError::Damaged { file: file.clone(), problem };
     if !fs.exists(&file)? {
-        return if must_exist { Err(damaged("it is missing")) } else { Ok(StateVersion::OLDEST) };
+        return if must_exist {
+            Err(damaged_file_error("it is missing"))
+        } else {
+            Ok(StateVersion::OLDEST)
+        };
     }
 
     let text = read_checked(fs, &file)?;
     let path = path.to_owned();
     match field::<u32>(&text, "version") {
-        None | Some(0) => return Err(damaged("it names no version")),
+        None | Some(0) => return Err(damaged_file_error("it names no version")),
         Some(1..FORMAT) => return Err(LayoutError::Preview { path }),
         Some(FORMAT) => {}
         Some(version) => return Err(LayoutError::NewerFormat { path, version }),
     }
 
-    let version = field(&text, "state").map(StateVersion::new);
-    let version = version.ok_or_else(|| damaged("it names no state version"))?;
+    let version = field(&text, "state")
+        .map(StateVersion::new)
+        .ok_or_else(|| damaged_file_error("it names no state version"))?;
     version
         .check_not_obsolete()
         .map_err(|error| LayoutError::OlderState { path, reason: error })?;

@@ -26,37 +26,52 @@ pub(super) fn feed<T: Send, C: Send, E: From<C>>(
     mut batches: impl Iterator<Item = Result<T, E>>,
     mut consume: impl FnMut(&mut dyn Iterator<Item = T>) -> Result<(), C> + Send,
 ) -> Result<(), E> {
-    let concurrent = std::thread::scope(|scope| {
+    let concurrent_result = std::thread::scope(|scope| {
         if holdfast_core::runtime::simulated() {
             return None;
         }
 
         let (sender, receiver) = mpsc::sync_channel::<T>(1);
-        let consumer = std::thread::Builder::new().name("pipeline".to_owned());
-        let consumer = consumer.spawn_scoped(scope, || consume(&mut receiver.into_iter())).ok()?;
+        let consumer = std::thread::Builder::new()
+            .name("pipeline".to_owned())
+            .spawn_scoped(scope, || consume(&mut receiver.into_iter()))
+            .ok()?;
 
-        // Sending fails only after the consumer has failed.
-        let mut sent = batches.by_ref().map(|batch| batch.map(|batch| sender.send(batch).is_ok()));
-        let produced = sent.find(|sent| !matches!(sent, Ok(true))).transpose();
-        drop(sender);
-
-        let consumed = consumer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        Some(consumed.map_err(E::from).and(produced.map(drop)))
+        let producer_result = send_all(batches.by_ref(), sender);
+        let consumer_result =
+            consumer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        Some(consumer_result.map_err(E::from).and(producer_result))
     });
+    if let Some(result) = concurrent_result {
+        return result;
+    }
 
-    concurrent.unwrap_or_else(|| {
-        let mut produced = Ok(());
-        let mut until_error = batches.map_while(|batch| match batch {
-            Ok(batch) => Some(batch),
-            Err(error) => {
-                produced = Err(error);
-                None
-            }
-        });
-        consume(&mut until_error)?;
+    // No second thread is available, so run both stages on this thread.
+    let mut producer_result = Ok(());
+    let mut until_error = batches.map_while(|batch| match batch {
+        Ok(batch) => Some(batch),
+        Err(error) => {
+            producer_result = Err(error);
+            None
+        }
+    });
+    consume(&mut until_error)?;
 
-        produced
-    })
+    producer_result
+}
+
+/// Sends the batches up to the first error, and then closes the channel.
+fn send_all<T, E>(
+    batches: impl Iterator<Item = Result<T, E>>,
+    sender: mpsc::SyncSender<T>,
+) -> Result<(), E> {
+    for batch in batches {
+        // Sending fails only after the consumer has failed.
+        if sender.send(batch?).is_err() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -117,26 +117,27 @@ pub fn open_state_store(
     let store_error = |source| RecoveryError::StateStore { path: dir.to_owned(), source };
 
     let may_open = StateStore::begin_recovery_attempt(dir, || can_be_rebuilt(bounds, snapshots));
-    let opened = if may_open {
+    let open_result = if may_open {
         open_if_usable(dir, options, bounds, snapshots)
     } else {
         Err(DiscardReason::Hung)
     };
 
-    match opened {
+    match open_result {
         Ok(Some(view)) => return Ok(view),
         Ok(None) => {
             StateStore::mark_hung(dir);
             return Err(RecoveryError::Hung(dir.to_owned()));
         }
         Err(DiscardReason::AheadOfLog { view, log }) => {
-            // Keep the state store: it proves the loss to every future start.
+            // Keep the state store, so that every later start also detects that the log has lost
+            // entries.
             StateStore::reset_recovery_attempts(dir).map_err(store_error)?;
             let log = index(log).unwrap_or(0);
             let view = index(view).unwrap_or(0);
             return Err(RecoveryError::LogShortened { log, view });
         }
-        // The state store is intact, and a newer program can use it.
+        // Do not discard the state store: it is intact, and a newer program can use it.
         Err(DiscardReason::Damaged(StateStoreError::Store(
             newer @ StoreError::NewerState { .. },
         ))) => {
@@ -161,9 +162,14 @@ pub fn open_state_store(
 /// Returns true if the log and the snapshots yield the state without the state store. Reads the
 /// snapshots in full, because a corrupt snapshot is of no use.
 fn can_be_rebuilt(bounds: LogBounds, snapshots: &Snapshots) -> bool {
-    let reaches = |last: Option<Position>| index(last) >= index(bounds.purged);
-    bounds.purged.is_none()
-        || snapshots.all().iter().any(|file| reaches(file.meta().last) && file.verify().is_ok())
+    if bounds.purged.is_none() {
+        return true;
+    }
+
+    snapshots
+        .all()
+        .iter()
+        .any(|file| index(file.meta().last) >= index(bounds.purged) && file.verify().is_ok())
 }
 
 /// Creates an in-memory state store for simulations. It is always rebuilt.
@@ -210,15 +216,17 @@ fn open_if_usable(
         return Err(DiscardReason::BehindLog { view: position, purged: bounds.purged });
     }
 
-    // A snapshot received from another node may extend past the end that the log had when the node
-    // stopped. Such a snapshot is durable without the log.
+    // A state store that is ahead of the log normally shows that the log has lost entries. The
+    // exception is a state store that is exactly at a snapshot's position: a snapshot received from
+    // another node may extend past the end of the log, and is durable without the log.
     let from_snapshot = snapshots.all().iter().any(|file| file.meta().last == position);
     let same_entry = index(position) != index(bounds.last) || position == bounds.last;
     if (index(position) > index(bounds.last) || !same_entry) && !from_snapshot {
         return Err(DiscardReason::AheadOfLog { view: position, log: bounds.last });
     }
 
-    // Verify a state store without an applied position too: after damage it may still hold records.
+    // After an unclean shutdown, verify the state store even if it has no applied position, because
+    // a damaged one may still hold records.
     if !view.opened_clean() {
         if !view.opened_empty() {
             tracing::info!("the state store was not closed cleanly: checking all its records");
@@ -229,10 +237,12 @@ fn open_if_usable(
             return Ok(Some(view));
         }
 
-        let checked =
-            run_guarded(move |progress| view.verify_with_progress(progress).map(|()| view))?;
-        let Some(verified) = checked else { return Ok(None) };
-        view = verified;
+        let verified_view = run_guarded(move |progress| {
+            view.verify_with_progress(progress)?;
+            Ok(view)
+        })?;
+        let Some(verified_view) = verified_view else { return Ok(None) };
+        view = verified_view;
     }
 
     StateStore::reset_recovery_attempts(dir)?;

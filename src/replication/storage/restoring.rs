@@ -24,8 +24,9 @@ impl DataDir {
         Self::check_writable(&fs, path)?;
 
         let is_retry = fs.exists(&path.join(RESTORING_FILE))?;
-        let mint = || Incarnation::new(holdfast_core::runtime::random_uuid());
-        let directory = Self::open(fs, path, expected, mint)?;
+        let directory = Self::open(fs, path, expected, || {
+            Incarnation::new(holdfast_core::runtime::random_uuid())
+        })?;
         if !is_retry && directory.joined().is_set()? {
             return Err(LayoutError::Used { path: path.to_owned() });
         }

@@ -125,7 +125,7 @@ pub struct IncomingProgress {
     pub size_bytes: u64,
 }
 
-/// A received snapshot, and the state that its verification has built.
+/// A received snapshot, and the state that was loaded from it while it was verified.
 #[derive(Debug)]
 struct StagedSnapshot {
     file: SnapshotFile,
@@ -142,7 +142,7 @@ pub struct Snapshots {
     temporary: Arc<AtomicU64>,
     incoming: Arc<Mutex<Option<IncomingProgress>>>,
     building: Arc<Mutex<Option<SnapshotProgress>>>,
-    /// The snapshot that was received last, with the state that its verification has built.
+    /// The snapshot that was received last, with the state that was loaded from it.
     staged: Arc<Mutex<Option<StagedSnapshot>>>,
 }
 
@@ -151,14 +151,11 @@ impl Snapshots {
     /// transfer. A damaged snapshot is logged and skipped, but not deleted.
     pub fn open(fs: impl Into<Fs>, dir: &Path) -> Result<Self, SnapshotError> {
         let fs = fs.into();
-        let names = || -> io::Result<Vec<String>> {
-            fs.create_dir_all(dir)?;
-            fs.sync_dir(holdfast_core::fs::parent(dir))?;
-            fs.read_dir(dir)
-        };
+        fs.create_dir_all(dir).map_err(SnapshotError::Io)?;
+        fs.sync_dir(holdfast_core::fs::parent(dir)).map_err(SnapshotError::Io)?;
 
         let mut files = Vec::new();
-        for name in names().map_err(SnapshotError::Io)? {
+        for name in fs.read_dir(dir).map_err(SnapshotError::Io)? {
             let path = dir.join(&name);
             if name.ends_with(TEMPORARY_SUFFIX) {
                 fs.remove_file(&path).map_err(SnapshotError::Io)?;
@@ -221,9 +218,9 @@ impl Snapshots {
     /// Fails if the state store or a file operation fails, or if the file reads back differently
     /// than it was written. No snapshot is published in that case, and the older snapshots remain.
     pub fn build(&self, store: &StateStore) -> Result<SnapshotFile, SnapshotError> {
-        let built = self.build_with(store, &mut |progress| *self.building.lock() = Some(progress));
+        let result = self.build_with(store, &mut |progress| *self.building.lock() = Some(progress));
         *self.building.lock() = None;
-        built
+        result
     }
 
     /// Like [`Snapshots::build`], but passes the progress to `progress`.
@@ -234,15 +231,17 @@ impl Snapshots {
     ) -> Result<SnapshotFile, SnapshotError> {
         let path = self.temporary_path("build");
         let frozen = store.freeze()?;
-        let built = background::run(|| {
-            self.read_back(&path, write::write_frozen(&self.fs, &path, frozen, progress)?)
-        });
-        self.remove_on_error(&path, built.and_then(|file| self.publish_own(&file, store)))
+        let result = background::run(|| {
+            let checksum = write::write_frozen(&self.fs, &path, frozen, progress)?;
+            self.read_back(&path, checksum)
+        })
+        .and_then(|file| self.publish_own(&file, store));
+        self.remove_on_error(&path, result)
     }
 
-    /// Builds the snapshot of a `store` that was loaded from `base`, and to which only `changes`
-    /// were committed since. The blocks without a change are copied, which is several times faster
-    /// than reading the state store. It is not throttled, so no server may be using the disk.
+    /// Builds a snapshot of `store`, which must have been loaded from `base` and modified only by
+    /// `changes`. Unchanged blocks are copied from `base`, which is several times faster than
+    /// reading the state store. The work is not throttled, so no server may be using the disk.
     pub(crate) fn build_from(
         &self,
         store: &StateStore,
@@ -252,9 +251,10 @@ impl Snapshots {
     ) -> Result<SnapshotFile, SnapshotError> {
         let path = self.temporary_path("build");
         let meta = StateMeta::load(store)?;
-        let written = write::write_changed(&self.fs, &path, base, changes, &meta, progress);
-        let built = written.and_then(|written| self.read_back(&path, written));
-        self.remove_on_error(&path, built.and_then(|file| self.publish_own(&file, store)))
+        let result = write::write_changed(&self.fs, &path, base, changes, &meta, progress)
+            .and_then(|checksum| self.read_back(&path, checksum))
+            .and_then(|file| self.publish_own(&file, store));
+        self.remove_on_error(&path, result)
     }
 
     /// Publishes a snapshot of `store` once the state store on disk has reached its position.
@@ -279,7 +279,8 @@ impl Snapshots {
     /// # Errors
     /// Fails if the file is corrupt, unreadable or no longer in the directory.
     pub fn scrub(&self, file: &SnapshotFile) -> Result<(), SnapshotError> {
-        // An open file stays readable after it has been deleted.
+        // Check the directory first: `verify` would not notice a deletion, because an open file
+        // stays readable.
         if !self.fs.exists(file.path()).map_err(SnapshotError::Io)? {
             return Err(SnapshotError::damaged(file.path(), "its file was deleted"));
         }
@@ -300,18 +301,19 @@ impl Snapshots {
             None => file.reader().and_then(|reader| self.stage(reader, store)),
         };
         if matches!(staged, Err(SnapshotError::Damaged { .. })) {
-            self.files.lock().retain(|kept| kept.path() != file.path());
+            self.files.lock().retain(|published| published.path() != file.path());
         }
 
         store.switch_to(staged?)?;
 
         let mut files = self.files.lock();
-        files.retain(|kept| kept.path() != file.path());
+        files.retain(|published| published.path() != file.path());
         files.insert(0, file.clone());
         Ok(())
     }
 
-    /// Returns the state that was built on the receipt of `file`, unless it has been taken.
+    /// Takes the state that was loaded while `file` was received. Returns `None` if `file` is not
+    /// the snapshot that was received last, or if the state has already been taken.
     pub fn take_staged(&self, file: &SnapshotFile) -> Option<StagedState> {
         let staged = self.staged.lock().take_if(|staged| staged.file.is_same_file(file))?;
         Some(staged.state)
@@ -331,37 +333,39 @@ impl Snapshots {
         let mut loaded = 0_u64;
         tracing::info!(records = total, "loading a snapshot into the state store");
 
-        let mut observe = |records: &[TableRecord], done_bytes| {
-            let mut incoming = self.incoming.lock();
-            // The progress of the transfer is shown until the last chunk has arrived.
-            if incoming
-                .is_none_or(|shown| shown.phase == phase || shown.done_bytes == shown.size_bytes)
-            {
-                *incoming = Some(IncomingProgress { phase, done_bytes, size_bytes });
-            }
-            drop(incoming);
+        let result = reader.stage_in(store, &mut |records: &[TableRecord], done_bytes| {
+            self.show_installation(IncomingProgress { phase, done_bytes, size_bytes });
 
             loaded += records.len() as u64;
             if timer.is_due() {
                 tracing::info!(loaded, total, "still loading the records of a snapshot");
             }
-        };
-
-        let staged = reader.stage_in(store, &mut observe);
+        });
         *self.incoming.lock() = None;
-        staged
+        result
+    }
+
+    /// Publishes the progress of an installation. The progress of the transfer is shown instead
+    /// until the last chunk has arrived.
+    fn show_installation(&self, progress: IncomingProgress) {
+        let mut incoming = self.incoming.lock();
+        if incoming.is_none_or(|shown| {
+            shown.phase == progress.phase || shown.done_bytes == shown.size_bytes
+        }) {
+            *incoming = Some(progress);
+        }
     }
 
     /// Withdraws and deletes a published snapshot that was found to be damaged. A newer file with
     /// the same name is kept.
     pub fn discard(&self, file: &SnapshotFile) {
-        let replaced = {
+        let is_replaced = {
             let mut files = self.files.lock();
-            files.retain(|kept| !kept.is_same_file(file));
-            files.iter().any(|kept| kept.path() == file.path())
+            files.retain(|published| !published.is_same_file(file));
+            files.iter().any(|published| published.path() == file.path())
         };
 
-        if !replaced
+        if !is_replaced
             && let Err(error) = self.fs.remove_file(file.path())
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -378,10 +382,11 @@ impl Snapshots {
         self.dir.join(format!("{purpose}-{number}{TEMPORARY_SUFFIX}"))
     }
 
-    /// Reads a new file back, given the checksum of what was written.
-    fn read_back(&self, path: &Path, written: u32) -> Result<SnapshotFile, SnapshotError> {
+    /// Reads a newly written file back, and verifies it against `checksum`, the checksum of the
+    /// bytes that were written.
+    fn read_back(&self, path: &Path, checksum: u32) -> Result<SnapshotFile, SnapshotError> {
         let file = SnapshotFile::open(&self.fs, path)?;
-        file.reader()?.verify_written(written)?;
+        file.reader()?.verify_written(checksum)?;
         Ok(file)
     }
 
@@ -394,6 +399,8 @@ impl Snapshots {
     ) -> Result<SnapshotFile, SnapshotError> {
         let meta = file.meta();
         let (term, index) = meta.last.map_or((0, 0), |last| (last.term, last.index));
+
+        // The fallback is unreachable, because the digest has 32 bytes.
         let digest = hex::encode(meta.state_digest.first_chunk::<8>().unwrap_or(&[0; 8]));
         let path = self.dir.join(format!("{term:020}-{index:020}-{digest}{SUFFIX}"));
 
@@ -401,16 +408,16 @@ impl Snapshots {
         self.fs.sync_dir(&self.dir).map_err(SnapshotError::Io)?;
         let file = SnapshotFile::open(&self.fs, &path)?;
 
-        let dropped = {
+        let old_files = {
             let mut files = self.files.lock();
-            files.retain(|kept| kept.path() != path);
+            files.retain(|published| published.path() != path);
             files.push(file.clone());
             files.sort_by_key(|file| std::cmp::Reverse(sort_key(file.meta().last)));
             let keep = files.len().min(MAX_SNAPSHOTS);
             files.split_off(keep)
         };
 
-        for old in dropped {
+        for old in old_files {
             if let Err(error) = self.fs.remove_file(old.path()) {
                 tracing::warn!(
                     %error,

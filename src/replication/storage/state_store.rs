@@ -127,10 +127,8 @@ impl StateStore {
     ) -> Result<Self, StateStoreError> {
         let store_dir = StoreDir::open(dir)?;
         let mark = store_dir.take_clean()?;
-        let engine = Box::new(PartitionedEngine::new(ValueLog::open(
-            &store_dir.engine_dir(),
-            options.cache_bytes,
-        )?));
+        let values = ValueLog::open(&store_dir.engine_dir(), options.cache_bytes)?;
+        let engine = Box::new(PartitionedEngine::new(values));
         progress.tick();
 
         let empty = mark.is_none() && engine.range(&[], None, 1)?.is_empty();
@@ -164,15 +162,20 @@ impl StateStore {
     }
 
     /// Counts a recovery attempt before the state store in `dir` is opened and verified. Returns
-    /// false if it was not closed cleanly and too many earlier starts failed to finish with it. The
-    /// caller must then discard it. A state store that cannot be rebuilt is allowed more attempts.
+    /// false if the state store was not closed cleanly and too many earlier starts failed to finish
+    /// verifying it. The caller must then discard the state store. If it cannot be rebuilt, more
+    /// attempts are allowed.
     pub(super) fn begin_recovery_attempt(
         dir: &Path,
         can_be_rebuilt: impl FnOnce() -> bool,
     ) -> bool {
-        StoreDir::begin_recovery_attempt(dir, MAX_RECOVERY_ATTEMPTS)
-            || (!can_be_rebuilt()
-                && StoreDir::begin_recovery_attempt(dir, MAX_ATTEMPTS_WITHOUT_FALLBACK))
+        if StoreDir::begin_recovery_attempt(dir, MAX_RECOVERY_ATTEMPTS) {
+            return true;
+        }
+        if can_be_rebuilt() {
+            return false;
+        }
+        StoreDir::begin_recovery_attempt(dir, MAX_ATTEMPTS_WITHOUT_FALLBACK)
     }
 
     /// Resets the count of recovery attempts after the engine has finished reading the state store
@@ -252,7 +255,7 @@ impl StateStore {
     /// the engine. Commits never wait for the iterator. If more than 256 MiB of the records that it
     /// has yet to read are overwritten, it ends with an error instead.
     pub fn freeze(&self) -> Result<FrozenState, StoreError> {
-        let [frozen] = self.freeze_ranges([(Table::Meta, None)])?;
+        let [frozen] = self.freeze_ranges([TableRange { first: Table::Meta, last: None }])?;
         Ok(frozen)
     }
 
@@ -267,12 +270,12 @@ impl StateStore {
 
         let exports = parts.map(|part| (Arc::new(Export::new(overlays.epoch, part)), part));
         self.inner.exports.lock().extend(exports.iter().map(|(export, _)| Arc::clone(export)));
-        let captured: Vec<_> = overlays.frozen.iter().cloned().collect();
+        let frozen_overlays: Vec<_> = overlays.frozen.iter().cloned().collect();
         drop(overlays);
 
         self.inner.wake.notify_all();
         let frozen = exports.map(|(export, range)| {
-            FrozenState::new(Arc::clone(&self.inner), captured.clone(), export, range)
+            FrozenState::new(Arc::clone(&self.inner), frozen_overlays.clone(), export, range)
         });
 
         // Construct all iterators before returning an error, because an export is unregistered only
@@ -300,8 +303,7 @@ impl StateStore {
     /// Returns true if the overlays are within their memory limit, so that a commit would proceed
     /// without waiting.
     pub fn has_capacity(&self) -> bool {
-        let control = self.inner.control.lock();
-        control.bytes <= self.inner.options.overlay_bytes
+        self.inner.control.lock().bytes <= self.inner.options.overlay_bytes
     }
 
     /// Blocks until the overlays are within their memory limit, so that a commit would proceed
@@ -330,10 +332,13 @@ impl StateStore {
     /// Fails if the state store has failed or is still being verified, or if a file operation
     /// fails. No marker is written in that case.
     pub fn close_clean(&self) -> Result<(), StateStoreError> {
-        // Verification may take minutes, but a service manager waits only seconds. Everything
-        // committed in the meantime is in the log.
+        // Do not wait for the verification: it may take minutes, but a service manager waits only
+        // seconds. The commits that are still in memory are not lost, because they are in the log.
         if self.is_unverified() {
             self.inner.mark_closed();
+
+            // The verification holds the writer's lock. Taking that lock waits until the
+            // verification has noticed that the state store is closed.
             drop(self.pause_writer());
             self.stop_writer();
             return Err(match self.inner.control.lock().check() {
@@ -413,8 +418,8 @@ impl StateStore {
     fn stop_writer(&self) {
         self.inner.control.lock().stopping = true;
         self.inner.wake.notify_all();
-        let writer = self.writer.lock().take();
-        if writer.is_some_and(|writer| writer.join().is_err()) {
+        let Some(writer) = self.writer.lock().take() else { return };
+        if writer.join().is_err() {
             tracing::error!(
                 event = "state_store.writer_panicked",
                 "the state store's writer thread panicked"
@@ -449,28 +454,31 @@ impl Store for StateStore {
         let mut overlays = self.inner.overlays.write();
         self.inner.feed.record_commit(&changes);
         overlays.resident.apply(&changes);
-        let before = overlays.active.bytes();
+        let bytes_before = overlays.active.bytes();
         overlays.active.merge(changes);
-        let after = overlays.active.bytes();
+        let bytes_after = overlays.active.bytes();
 
         let mut control = self.inner.control.lock();
         control.check()?;
         control.commits += 1;
-        control.active_bytes = after;
-        control.bytes = (control.bytes + after).saturating_sub(before);
+        control.active_bytes = bytes_after;
+        control.bytes = (control.bytes + bytes_after).saturating_sub(bytes_before);
 
         if control.active_since.is_none() {
             control.active_since = Some(Instant::now());
             self.inner.wake.notify_all();
         }
 
-        let is_full = after >= self.inner.options.flush_bytes;
+        let is_full = bytes_after >= self.inner.options.flush_bytes;
         if is_full {
             self.inner.wake.notify_all();
         }
         drop((control, overlays));
 
-        if is_full && self.writer.lock().is_none() { self.inner.write_out() } else { Ok(()) }
+        if is_full && self.writer.lock().is_none() {
+            self.inner.write_out()?;
+        }
+        Ok(())
     }
 }
 

@@ -81,9 +81,9 @@ impl Wal {
     /// unchanged in these cases.
     pub fn open(fs: impl Into<Fs>, dir: &Path, options: WalOptions) -> Result<Self, WalError> {
         let fs = fs.into();
-        let io = |source| WalError::Io { source };
-        fs.create_dir_all(dir).map_err(io)?;
-        fs.sync_dir(holdfast_core::fs::parent(dir)).map_err(io)?;
+        let io_error = |source| WalError::Io { source };
+        fs.create_dir_all(dir).map_err(io_error)?;
+        fs.sync_dir(holdfast_core::fs::parent(dir)).map_err(io_error)?;
 
         let recovered = recover::recover(&fs, dir, &options)?;
         if let Some(recover::TornTail { file, offset }) = &recovered.torn {
@@ -149,10 +149,10 @@ impl Wal {
     /// [`MAX_ENTRY_BYTES`]. `done` is not called after an error.
     pub fn append(&self, entries: Vec<LogEntry>, done: DurableCallback) -> Result<(), WalError> {
         self.0.check()?;
-        if let Some(large) =
+        if let Some(entry) =
             entries.iter().find(|entry| entry.payload.bytes().len() > MAX_ENTRY_BYTES)
         {
-            let problem = format!("entry {} has more than {MAX_ENTRY_BYTES} bytes", large.id.index);
+            let problem = format!("entry {} has more than {MAX_ENTRY_BYTES} bytes", entry.id.index);
             return Err(WalError::Invalid { problem });
         }
 

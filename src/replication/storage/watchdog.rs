@@ -38,6 +38,7 @@ struct StallDetector {
 impl StallDetector {
     /// Records the progress at one poll, and returns true if the work has stalled.
     fn poll(&mut self, ticks: u64) -> bool {
+        // Polls before the first tick do not count, because the stall timeout has not started yet.
         let is_idle = ticks > 0 && ticks == self.ticks;
         self.idle_polls = if is_idle { self.idle_polls + 1 } else { 0 };
         self.ticks = ticks;
@@ -54,17 +55,18 @@ pub(super) fn run_with_watchdog<T: Send + 'static>(
     work: impl FnOnce(&Progress) -> T + Send + 'static,
 ) -> std::io::Result<Option<T>> {
     let progress = Arc::new(Progress::default());
-    let (done, result) = channel();
+    let (sender, receiver) = channel();
     let worker_progress = Arc::clone(&progress);
     std::thread::Builder::new().name("state-check".to_owned()).spawn(move || {
+        let value = work(&worker_progress);
         // The send fails only if the caller has stopped waiting, in which case the process is about
         // to exit.
-        drop(done.send(work(&worker_progress)));
+        drop(sender.send(value));
     })?;
 
     let mut detector = StallDetector::default();
     loop {
-        match result.recv_timeout(stall_timeout / POLLS_PER_TIMEOUT) {
+        match receiver.recv_timeout(stall_timeout / POLLS_PER_TIMEOUT) {
             Ok(value) => return Ok(Some(value)),
             Err(RecvTimeoutError::Disconnected) => return Ok(None),
             Err(RecvTimeoutError::Timeout) => {}

@@ -19,54 +19,66 @@ use crate::raft::writes::group_commit::{BatchCollector, MAX_BATCH_COMMANDS};
 
 type ReplySender = oneshot::Sender<Result<Applied, AttemptError>>;
 
+/// A command that waits to be proposed.
+struct Proposal {
+    command: Bytes,
+    /// The channel on which the proposer waits for the outcome.
+    reply: ReplySender,
+}
+
 /// Handle that proposes commands in batches on the leader. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct ProposalBatcher(mpsc::Sender<(Bytes, ReplySender)>);
+pub(super) struct ProposalBatcher(mpsc::Sender<Proposal>);
 
 impl ProposalBatcher {
     pub(super) fn start(raft: Raft<TypeConfig, StateMachine>) -> Self {
-        let (queue, waiting) = mpsc::channel(2 * MAX_BATCH_COMMANDS);
-        tokio::spawn(propose(raft, waiting));
-        Self(queue)
+        let (sender, queue) = mpsc::channel(2 * MAX_BATCH_COMMANDS);
+        tokio::spawn(propose_batches(raft, queue));
+        Self(sender)
     }
 
     /// Proposes a command and waits until it has been applied on this node.
     pub(super) async fn write(&self, command: Bytes) -> Result<Applied, AttemptError> {
-        let (answer, outcome) = oneshot::channel();
-        // The command may already be in the log, and other nodes may commit it. The reason why Raft
-        // stopped is logged once, in the final log line of the process.
-        let stopped = || AttemptError::Final(RaftError::OutcomeUnknown);
-        self.0.send((command, answer)).await.map_err(|_| stopped())?;
-        outcome.await.map_err(|_| stopped())?
+        let (reply, outcome) = oneshot::channel();
+        // A closed channel means that Raft has stopped. The outcome is then unknown, because the
+        // command may already be in the log and other nodes may commit it. The error omits why Raft
+        // stopped, since the final log line of the process states that.
+        let stopped_error = || AttemptError::Final(RaftError::OutcomeUnknown);
+        self.0.send(Proposal { command, reply }).await.map_err(|_| stopped_error())?;
+        outcome.await.map_err(|_| stopped_error())?
     }
 }
 
-async fn propose(
+async fn propose_batches(
     raft: Raft<TypeConfig, StateMachine>,
-    mut waiting: mpsc::Receiver<(Bytes, ReplySender)>,
+    mut queue: mpsc::Receiver<Proposal>,
 ) {
     let mut collector = BatchCollector::default();
+
+    // The number of proposed commands that have no outcome yet.
     let mut in_flight = 0;
     let mut batches = FuturesUnordered::new();
 
     loop {
         tokio::select! {
             biased;
-            Some(answered) = batches.next() => in_flight -= answered,
-            batch = collector.next(&mut waiting, in_flight) => {
+            Some(answered_count) = batches.next() => in_flight -= answered_count,
+            batch = collector.next(&mut queue, in_flight) => {
                 let Some(batch) = batch else { return };
 
                 // A command is not proposed if its proposer has stopped waiting.
-                let awaited = batch.into_iter().filter(|(_, answer)| !answer.is_closed());
-                let (commands, answers): (Vec<_>, Vec<_>) =
-                    awaited.map(|(command, answer)| (CommandBytes(command), answer)).unzip();
+                let (commands, replies): (Vec<_>, Vec<_>) = batch
+                    .into_iter()
+                    .filter(|proposal| !proposal.reply.is_closed())
+                    .map(|proposal| (CommandBytes(proposal.command), proposal.reply))
+                    .unzip();
 
                 let count = commands.len();
                 if count > 0 {
-                    let written = raft.client_write_many(commands, WriteOption::default());
-                    let Ok(outcomes) = written.await else { return };
+                    let result = raft.client_write_many(commands, WriteOption::default()).await;
+                    let Ok(outcomes) = result else { return };
                     in_flight += count;
-                    batches.push(answer(outcomes, answers).map(move |()| count));
+                    batches.push(send_outcomes(outcomes, replies).map(move |()| count));
                 }
             }
         }
@@ -75,15 +87,15 @@ async fn propose(
 
 /// Sends each proposer the outcome of its command. Returns early if Raft stops: proposers treat a
 /// dropped reply channel as an unknown outcome.
-async fn answer(
+async fn send_outcomes(
     mut outcomes: impl Stream<Item = Result<WriteResult<TypeConfig>, Fatal<TypeConfig>>> + Unpin,
-    answers: Vec<ReplySender>,
+    replies: Vec<ReplySender>,
 ) {
-    for answer in answers {
+    for reply in replies {
         let Some(Ok(outcome)) = outcomes.next().await else { return };
 
         let outcome = match outcome {
-            Ok(written) => written.response.0.ok_or_else(|| {
+            Ok(write) => write.response.0.ok_or_else(|| {
                 AttemptError::Final(RaftError::Stopped(
                     "a command was applied without an outcome".into(),
                 ))
@@ -93,6 +105,6 @@ async fn answer(
         };
 
         // Sending fails only if the proposer has stopped waiting.
-        drop(answer.send(outcome));
+        drop(reply.send(outcome));
     }
 }

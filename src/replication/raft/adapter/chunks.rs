@@ -16,8 +16,8 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a member to verify and install a small snapshot after the last chunk was sent.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// Minimum supported speed of verifying and installing, from which a large snapshot gets extra
-/// time.
+/// The slowest supported speed of verifying and installing a snapshot. The timeout is extended by
+/// the time that the snapshot takes at this speed.
 const MIN_INSTALL_BYTES_PER_SECOND: u64 = 1024 * 1024;
 
 /// Reads a snapshot file and sends it in chunks. Stops early if the receiver is put on the
@@ -32,6 +32,8 @@ pub(super) async fn send_chunks(
     denied: impl Fn() -> bool,
 ) -> io::Result<()> {
     let size = file.bytes();
+
+    // Only the first chunk carries the header.
     let mut header = Some(header);
     let mut offset = 0u64;
 
@@ -50,12 +52,13 @@ pub(super) async fn send_chunks(
             data: Bytes::from(data),
             done: next >= size,
         };
-        let done = chunk.done;
+        let is_last = chunk.done;
 
         if denied() {
             return Ok(());
         }
-        if !send_chunk(&sender, chunk).await? || done {
+        let is_accepted = send_chunk(&sender, chunk).await?;
+        if !is_accepted || is_last {
             return Ok(());
         }
 
@@ -67,7 +70,7 @@ pub(super) async fn send_chunks(
 /// case nothing is left to do.
 async fn send_chunk<T>(sender: &tokio::sync::mpsc::Sender<T>, chunk: T) -> io::Result<bool> {
     match tokio::time::timeout(CHUNK_TIMEOUT, sender.send(chunk)).await {
-        Ok(sent) => Ok(sent.is_ok()),
+        Ok(result) => Ok(result.is_ok()),
         Err(_) => {
             Err(io::Error::new(io::ErrorKind::TimedOut, "timed out sending a snapshot chunk"))
         }
@@ -83,6 +86,9 @@ pub(super) async fn wait_for_send_error(
     let extra = Duration::from_secs(size_bytes / MIN_INSTALL_BYTES_PER_SECOND);
     match sending.await {
         Ok(Err(error)) => return error,
+
+        // All chunks were sent. The caller stops waiting for this function when the member
+        // responds.
         Ok(Ok(())) => tokio::time::sleep(INSTALL_TIMEOUT.saturating_add(extra)).await,
         Err(error) => return io::Error::other(error),
     }

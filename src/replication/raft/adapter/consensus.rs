@@ -41,8 +41,9 @@ pub(crate) type RequestVote = VoteRequest<TypeConfig>;
 /// A leader's AppendEntries request.
 pub(crate) type AppendBatch = AppendEntriesRequest<TypeConfig>;
 
-/// The subset of [`Metrics`] that identifies the leader and the members. Openraft's own subset
-/// changes with every message from the leader, which would wake each waiting request.
+/// The subset of [`Metrics`] that identifies the leader and the members. Openraft has a similar
+/// subset, but that changes with every message from the leader, so watching it would wake every
+/// waiting request each time.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Leadership {
     pub(crate) id: u64,
@@ -53,19 +54,23 @@ pub(crate) struct Leadership {
 }
 
 impl Leadership {
-    fn of(metrics: &Metrics) -> Self {
+    fn from_metrics(metrics: &Metrics) -> Self {
         let &Metrics { id, vote, state, current_leader, .. } = metrics;
         Self { id, vote, state, current_leader, membership: Arc::clone(&metrics.membership_config) }
     }
 
     /// Returns a watch that follows `metrics` until Raft stops.
     fn watch(mut metrics: MetricsWatch<Metrics>) -> MetricsWatch<Self> {
-        let (sender, receiver) = TypeConfig::watch_channel(Self::of(&metrics.current()));
+        let (sender, receiver) = TypeConfig::watch_channel(Self::from_metrics(&metrics.current()));
 
         tokio::spawn(async move {
             while metrics.changed().await.is_ok() {
-                let current = Self::of(&metrics.current_and_mark_seen());
-                sender.send_if_modified(|known| std::mem::replace(known, current) != *known);
+                let current = Self::from_metrics(&metrics.current_and_mark_seen());
+                sender.send_if_modified(|leadership| {
+                    let is_modified = *leadership != current;
+                    *leadership = current;
+                    is_modified
+                });
             }
         });
 
@@ -74,7 +79,9 @@ impl Leadership {
 
     /// Returns the id of the other node that this node has accepted as the leader of its term.
     pub(crate) fn followed(&self) -> Option<u64> {
-        Some(self.vote.leader_id.voted_for).filter(|id| self.vote.committed && *id != self.id)
+        let leader = self.vote.leader_id.voted_for;
+        let is_following = self.vote.committed && leader != self.id;
+        is_following.then_some(leader)
     }
 }
 
@@ -120,6 +127,15 @@ impl<T: OptionalSend + OptionalSync> MetricsWatch<T> {
     }
 }
 
+/// A lease that [`Consensus::end_lease`] has ended.
+#[derive(Clone, Copy)]
+struct EndedLease {
+    /// The vote of the leader that had the lease.
+    vote: Vote,
+    /// The last contact with that leader when the lease ended.
+    last_contact: LeaderContact,
+}
+
 /// Handle to this node's Raft instance. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Consensus {
@@ -127,9 +143,8 @@ pub(crate) struct Consensus {
     batches: ProposalBatcher,
     metrics: Arc<MetricsWatch<Metrics>>,
     leadership: Arc<MetricsWatch<Leadership>>,
-    /// The vote whose lease [`Self::end_lease`] ended last, and the last contact with its leader
-    /// then.
-    ended_lease: Arc<Mutex<Option<(Vote, LeaderContact)>>>,
+    /// The lease that [`Self::end_lease`] ended last.
+    ended_lease: Arc<Mutex<Option<EndedLease>>>,
     /// Whether openraft's own election timer is wanted; see `guard/election.rs`.
     builtin_timer: Arc<AtomicBool>,
     /// Whether this node takes part in elections.
@@ -155,7 +170,8 @@ impl Consensus {
         }
     }
 
-    /// Enables or disables this node's campaigns. `DiskCopyState` decides on its votes.
+    /// Enables or disables this node's campaigns. Whether the node grants votes to others is
+    /// decided by `DiskCopyState`.
     pub(crate) fn set_voting(&self, votes: bool) {
         self.votes.store(votes, Ordering::Relaxed);
         self.raft.runtime_config().elect(votes && self.builtin_timer.load(Ordering::Relaxed));
@@ -217,8 +233,8 @@ impl Consensus {
     /// returns the log position that a read must observe. The actual leadership confirmation is in
     /// `reads/confirm.rs`.
     pub(crate) async fn read_index(&self) -> Result<Position, AttemptError> {
-        // Boxed because this future is nested so deeply that the compiler fails on the futures that
-        // contain it.
+        // The future is boxed, because its type is nested so deeply that the compiler fails on the
+        // futures that would contain it.
         match Box::pin(self.raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
             Ok((read, _)) => Ok(position(read.log_id())),
             Err(OpenraftError::APIError(
@@ -233,16 +249,20 @@ impl Consensus {
 
     /// Initialises a cluster from empty nodes.
     pub(crate) async fn initialize(&self, members: Vec<Member>) -> Result<(), RaftError> {
-        let members = members.into_iter().map(|member| (member.id.get(), member));
-        let members: BTreeMap<u64, Member> = members.collect();
+        let members: BTreeMap<u64, Member> =
+            members.into_iter().map(|member| (member.id.get(), member)).collect();
 
-        let result = self.raft.initialize(members).await;
-        result.map_err(|error| RaftError::Membership(error.to_string()))
+        self.raft
+            .initialize(members)
+            .await
+            .map_err(|error| RaftError::Membership(error.to_string()))
     }
 
     /// Adds a learner, as the leader. Returns the log id of the membership entry.
     pub(crate) async fn add_learner(&self, member: Member) -> Result<LogId, RaftError> {
-        membership_log_id(self.raft.add_learner(member.id.get(), member, false).await)
+        let is_blocking = false;
+        let result = self.raft.add_learner(member.id.get(), member, is_blocking).await;
+        membership_log_id(result)
     }
 
     /// Changes the membership, as the leader. Returns the log id of the membership entry.
@@ -250,7 +270,9 @@ impl Consensus {
         &self,
         change: MembershipChange,
     ) -> Result<LogId, RaftError> {
-        membership_log_id(self.raft.change_membership(change, false).await)
+        let retains_as_learners = false;
+        let result = self.raft.change_membership(change, retains_as_learners).await;
+        membership_log_id(result)
     }
 
     /// Starts a leadership transfer to a voter. Does not wait for the result.
@@ -268,28 +290,34 @@ impl Consensus {
     ) -> Result<Option<String>, RaftError> {
         self.check_voting()?;
 
-        let answer = self.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, to, last));
-        Ok(answer.await.map_err(stopped)?.err().map(|error| error.to_string()))
+        let request = TransferLeaderRequest::new(vote, to, last);
+        let response = self.raft.handle_transfer_leader(request).await.map_err(stopped)?;
+        Ok(response.err().map(|error| error.to_string()))
     }
 
     /// Ends the lease that this node has granted to the other node identified by `vote`, so that
     /// this node may campaign and vote. The next message from that leader renews the lease.
     pub(crate) async fn end_lease(&self, vote: Vote) -> Result<(), RaftError> {
-        let contact = self.current_metrics().last_leader_contact;
-        *self.ended_lease.lock() = Some((vote, contact));
+        let last_contact = self.current_metrics().last_leader_contact;
+        *self.ended_lease.lock() = Some(EndedLease { vote, last_contact });
 
-        // Openraft ends a lease only for a leadership transfer. Only the target of a transfer can
+        // Openraft ends a lease only for a leadership transfer, so simulate a transfer from the
+        // leader to itself. The response can be ignored, because only the target of a transfer can
         // refuse it, and this node is not the target.
         let request = TransferLeaderRequest::new(vote, vote.leader_id.voted_for, None);
-        self.raft.handle_transfer_leader(request).await.map(drop).map_err(stopped)
+        let _response = self.raft.handle_transfer_leader(request).await.map_err(stopped)?;
+        Ok(())
     }
 
-    /// Returns the leader's vote if a message has renewed its lease since [`Self::end_lease`].
-    /// Openraft itself treats the lease as ended for the rest of the term.
+    /// Returns the leader's vote if a message from that leader has renewed its lease since
+    /// [`Self::end_lease`]. This layer tracks the renewal, because openraft treats the lease as
+    /// ended for the rest of the term.
     fn renewed_lease(&self) -> Option<Vote> {
-        let (vote, contact) = (*self.ended_lease.lock())?;
+        let lease = (*self.ended_lease.lock())?;
         let metrics = self.current_metrics();
-        (metrics.vote == vote && metrics.last_leader_contact != contact).then_some(vote)
+        let is_renewed =
+            metrics.vote == lease.vote && metrics.last_leader_contact != lease.last_contact;
+        is_renewed.then_some(lease.vote)
     }
 
     /// Starts an election if this node votes, no leader has its lease, and a pre-vote shows that
@@ -299,13 +327,16 @@ impl Consensus {
             return Ok(());
         }
 
-        self.raft.trigger().elect(true).await.map_err(stopped)
+        let with_pre_vote = true;
+        self.raft.trigger().elect(with_pre_vote).await.map_err(stopped)
     }
 
-    /// Lets the leader probe again for the end of the log of a member that has lost its log tail.
+    /// Allows the leader to search once more for the end of a member's log, after that member has
+    /// lost its latest entries. Returns true if openraft has accepted the request.
     pub(crate) async fn allow_revert(&self, member: NodeId) -> bool {
-        let allowed = self.raft.trigger().allow_next_revert(&member.get(), true).await;
-        matches!(allowed, Ok(Ok(())))
+        let is_allowed = true;
+        let result = self.raft.trigger().allow_next_revert(&member.get(), is_allowed).await;
+        matches!(result, Ok(Ok(())))
     }
 
     /// Handles a candidate's vote request.
@@ -321,8 +352,10 @@ impl Consensus {
         &self,
         request: RequestVote,
     ) -> Result<VoteResponse<TypeConfig>, RaftError> {
+        // Openraft does not know that the lease was renewed, so the pre-vote is refused here.
         if let Some(vote) = self.renewed_lease() {
-            return Ok(VoteResponse::new(vote, None, false));
+            let is_granted = false;
+            return Ok(VoteResponse::new(vote, None, is_granted));
         }
 
         self.raft.pre_vote(request).await.map_err(stopped)
@@ -346,8 +379,8 @@ impl Consensus {
     ) -> Result<Vote, RaftError> {
         let snapshot: SnapshotOf<TypeConfig, SnapshotFile> =
             openraft::storage::Snapshot { meta, snapshot: file };
-        let installed = self.raft.install_full_snapshot(vote, snapshot).await;
-        installed.map(|response| response.vote).map_err(stopped)
+        let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
+        Ok(response.vote)
     }
 
     /// Notifies openraft that a new snapshot is available.
@@ -355,8 +388,9 @@ impl Consensus {
         self.raft.trigger().snapshot().await.map_err(stopped)
     }
 
-    /// Purges the first entries of the log, once openraft knows of a snapshot. An empty member then
-    /// receives the snapshot, and a member that lags behind still receives entries.
+    /// Waits until openraft knows of a snapshot, and then purges only the first entries of the log.
+    /// An empty member needs those entries, so it receives the snapshot instead. A member that
+    /// merely lags behind still receives log entries.
     pub(crate) async fn purge_first_entries(&self) -> Result<(), RaftError> {
         let mut metrics = self.watch_metrics();
         while metrics.current_and_mark_seen().snapshot.is_none() {
@@ -373,6 +407,7 @@ impl Consensus {
             return Ok(true);
         }
 
+        // Openraft purges only entries that a snapshot known to it includes.
         let is_known = self.current_metrics().snapshot.is_some_and(|last| last.index >= index);
         if is_known {
             self.raft.trigger().purge_log(index).await.map_err(stopped)?;
@@ -400,20 +435,23 @@ pub(crate) fn quorum_age(metrics: &Metrics) -> Option<Duration> {
         return Some(Duration::ZERO);
     }
 
-    metrics.last_quorum_acked.as_ref().map(|at| openraft::Instant::elapsed(&**at))
+    metrics.last_quorum_acked.as_ref().map(|instant| openraft::Instant::elapsed(&**instant))
 }
 
 /// Returns the time since this follower last accepted a message from its leader, or `None` if it
 /// has accepted none since it started or voted.
 pub(crate) fn leader_contact_age(metrics: &Metrics) -> Option<Duration> {
-    metrics.last_leader_contact.as_ref().map(|at| openraft::Instant::elapsed(&**at))
+    metrics.last_leader_contact.as_ref().map(|instant| openraft::Instant::elapsed(&**instant))
 }
 
 /// Returns the time since each other member last responded to this leader. Members that never
 /// responded are omitted.
 pub(crate) fn last_response_ages(metrics: &Metrics) -> impl Iterator<Item = (u64, Duration)> {
-    let heartbeats = metrics.heartbeat.iter().flatten();
-    heartbeats.filter_map(|(id, at)| Some((*id, openraft::Instant::elapsed(&**at.as_ref()?))))
+    metrics
+        .heartbeat
+        .iter()
+        .flatten()
+        .filter_map(|(id, at)| Some((*id, openraft::Instant::elapsed(&**at.as_ref()?))))
 }
 
 /// Returns the node's role according to its own metrics.
@@ -433,18 +471,19 @@ pub(crate) fn stopped(error: impl std::fmt::Display) -> RaftError {
 /// Returns the log id of a successful membership change, or converts openraft's error to a
 /// `RaftError`.
 fn membership_log_id(
-    changed: Result<
+    result: Result<
         ClientWriteResponse<TypeConfig>,
         OpenraftError<TypeConfig, ClientWriteError<TypeConfig>>,
     >,
 ) -> Result<LogId, RaftError> {
-    match changed {
+    match result {
         Ok(response) => Ok(response.log_id),
         Err(OpenraftError::Fatal(fatal)) => Err(stopped(fatal)),
         Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
             Err(RaftError::NoLeader)
         }
-        // Another member may have the entry, and may still commit it as the next leader.
+        // This node has discarded the entry. The outcome is still unknown, because another member
+        // may have the entry and commit it as the next leader.
         Err(OpenraftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
             Err(RaftError::OutcomeUnknown)
         }

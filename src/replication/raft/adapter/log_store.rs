@@ -3,7 +3,7 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use futures::Stream;
@@ -86,9 +86,9 @@ pub(super) fn entry_from_log(entry: LogEntry) -> io::Result<Entry> {
     Ok(Entry { log_id: log_id(entry.id), payload })
 }
 
-/// Converts a range of log indexes to a half-open pair. An unbounded end becomes `u64::MAX`, which
+/// Converts a range of log indexes to a half-open one. An unbounded end becomes `u64::MAX`, which
 /// means the end of the log.
-fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn to_half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
     let from = match range.start_bound() {
         Bound::Included(index) => *index,
         Bound::Excluded(index) => index.saturating_add(1),
@@ -101,11 +101,11 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
         Bound::Unbounded => u64::MAX,
     };
 
-    (from, to)
+    from..to
 }
 
 /// Submits a WAL request and waits until it is durable.
-async fn durable<T>(
+async fn submit_and_wait<T>(
     submit: impl FnOnce(crate::storage::wal::DurableCallback) -> Result<T, WalError>,
 ) -> io::Result<()> {
     let (sender, receiver) = oneshot::channel();
@@ -127,8 +127,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = bounds(&range);
-        self.read(from, to, usize::MAX)
+        let Range { start, end } = to_half_open(&range);
+        self.read(start, end, usize::MAX)
     }
 
     async fn limited_get_log_entries(
@@ -148,22 +148,22 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = bounds(&range);
+        let Range { start, end } = to_half_open(&range);
         let store = self.clone();
 
-        let steps = futures::stream::try_unfold(from, move |next| {
+        let steps = futures::stream::try_unfold(start, move |next| {
             let store = store.clone();
             async move {
-                if next >= to {
+                if next >= end {
                     return Ok(None);
                 }
 
-                let entries = store.read(next, to, MAX_READ_BYTES)?;
+                let entries = store.read(next, end, MAX_READ_BYTES)?;
                 let Some(last) = entries.last() else { return Ok(None) };
 
-                let after = last.log_id.index.saturating_add(1);
+                let next_index = last.log_id.index.saturating_add(1);
                 let entries = futures::stream::iter(entries.into_iter().map(Ok));
-                Ok::<_, io::Error>(Some((entries, after)))
+                Ok::<_, io::Error>(Some((entries, next_index)))
             }
         });
 
@@ -197,7 +197,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// written later either, because entries may have been acknowledged by then.
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = wal_vote(vote);
-        durable(|done| self.wal.save_vote(vote, done)).await?;
+        submit_and_wait(|done| self.wal.save_vote(vote, done)).await?;
 
         if !self.joined_recorded {
             self.joined.set().map_err(io_error)?;
@@ -233,11 +233,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        durable(|done| self.wal.truncate_after(last.as_ref().map(position), done)).await
+        submit_and_wait(|done| self.wal.truncate_after(last.as_ref().map(position), done)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        durable(|done| self.wal.purge(position(&upto), done)).await
+        submit_and_wait(|done| self.wal.purge(position(&upto), done)).await
     }
 }
 

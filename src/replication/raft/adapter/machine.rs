@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
 use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::domain::NodeId;
-use holdfast_state::{CommandBody, Machine, StateVersion, codec};
+use holdfast_state::{Applied, CommandBody, Machine, StateVersion, StoreError, codec};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{EntryPayload, OptionalSend};
@@ -31,11 +31,11 @@ use crate::storage::wal::{LogEntry, Wal};
 /// thread.
 const MAX_APPLY_BATCH: usize = 256;
 /// Maximum number of entries, and their maximum total size, that are applied inline on the Raft
-/// thread. A larger batch may read so much from disk that heartbeats would be late, and is worth
-/// the cost of waking another thread.
+/// thread. A larger batch may read so much from disk that heartbeats would be late, so it is
+/// applied on a blocking thread despite the cost of waking that thread.
 const MAX_INLINE_ENTRIES: usize = 8;
 const MAX_INLINE_BYTES: usize = 4096;
-/// Number of entries waiting to be applied from which the progress is logged, as during a rebuild.
+/// Progress is logged while at least this many entries wait to be applied, as during a rebuild.
 const MIN_LOGGED_BACKLOG_ENTRIES: u64 = 1000;
 
 /// Openraft's state machine, which applies committed entries to the state store in sequential
@@ -57,7 +57,7 @@ impl StateMachine {
         snapshots: Arc<Snapshots>,
         wal: &Wal,
         supported_version: StateVersion,
-    ) -> Result<(Self, Arc<AppliedState>), holdfast_state::StoreError> {
+    ) -> Result<(Self, Arc<AppliedState>), StoreError> {
         let machine = Machine::open(view.clone())?.with_supported_version(supported_version);
         let applied = Arc::new(AppliedState::new(view, supported_version, machine.meta().clone()));
 
@@ -103,21 +103,14 @@ impl StateMachine {
         let machine = self.machine.clone();
         let applied = self.applied.clone();
         let is_awaited = responders.iter().any(Option::is_some);
-        let apply = move || {
-            let mut machine = machine.lock();
-            let outcomes = match is_awaited {
-                true => machine.apply(entries),
-                false => machine.apply_without_responses(entries).map(|()| Vec::new()),
-            };
-            outcomes.inspect(|_| applied.publish(machine.meta()))
+        let apply = move || apply_entries(&machine, &applied, entries, is_awaited);
+        let result = if is_inline {
+            apply()
+        } else {
+            holdfast_core::runtime::blocking(apply).await.map_err(io::Error::other)?
         };
 
-        let outcomes = match is_inline {
-            true => apply(),
-            false => holdfast_core::runtime::blocking(apply).await.map_err(io::Error::other)?,
-        };
-
-        let mut outcomes = outcomes.map_err(io::Error::other)?.into_iter();
+        let mut outcomes = result.map_err(io::Error::other)?.into_iter();
         for responder in responders {
             let outcome = outcomes.next();
             if let Some(responder) = responder {
@@ -143,18 +136,41 @@ impl StateMachine {
     }
 }
 
-fn is_small(entries: &[(holdfast_state::Position, holdfast_state::Entry)]) -> bool {
-    let bytes = entries.iter().map(|(_, entry)| match entry {
-        holdfast_state::Entry::Command(command) => command.len(),
-        holdfast_state::Entry::Blank | holdfast_state::Entry::Membership { .. } => 0,
-    });
+/// Applies entries and publishes the new state. Returns their outcomes only if they are awaited.
+fn apply_entries(
+    machine: &Mutex<Machine<StateStore>>,
+    applied: &AppliedState,
+    entries: Vec<(holdfast_state::Position, holdfast_state::Entry)>,
+    is_awaited: bool,
+) -> Result<Vec<Applied>, StoreError> {
+    let mut machine = machine.lock();
+    let outcomes = if is_awaited {
+        machine.apply(entries)?
+    } else {
+        machine.apply_without_responses(entries)?;
+        Vec::new()
+    };
 
-    entries.len() <= MAX_INLINE_ENTRIES && bytes.sum::<usize>() <= MAX_INLINE_BYTES
+    applied.publish(machine.meta());
+    Ok(outcomes)
 }
 
-/// Returns true for the frequent entries whose cost follows from their size. Any other command can
-/// touch thousands of records with a few bytes, as the approval of a corrected import does, and
-/// would then delay the heartbeats until the leader loses its majority.
+fn is_small(entries: &[(holdfast_state::Position, holdfast_state::Entry)]) -> bool {
+    let bytes: usize = entries
+        .iter()
+        .map(|(_, entry)| match entry {
+            holdfast_state::Entry::Command(command) => command.len(),
+            holdfast_state::Entry::Blank | holdfast_state::Entry::Membership { .. } => 0,
+        })
+        .sum();
+
+    entries.len() <= MAX_INLINE_ENTRIES && bytes <= MAX_INLINE_BYTES
+}
+
+/// Returns true for the frequent kinds of entries whose cost is proportional to their size. Any
+/// other command can be small and still touch thousands of records, such as the approval of a
+/// corrected import. Applying it inline would delay the heartbeats until the leader loses its
+/// majority.
 fn is_routine(entry: &holdfast_state::Entry) -> bool {
     let holdfast_state::Entry::Command(bytes) = entry else { return true };
     codec::decode_command(bytes).is_ok_and(|command| {
@@ -220,6 +236,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         while let Some(first) = entries.try_next().await? {
             let mut batch = vec![first];
+
+            // Add only entries that are ready now, so that batching never delays an entry.
             while batch.len() < MAX_APPLY_BATCH && !ends_batch(&batch) {
                 match entries.next().now_or_never().flatten() {
                     Some(entry) => batch.push(entry?),
@@ -235,20 +253,25 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     /// Returns a builder for an existing snapshot, or `None` if there is none.
     ///
-    /// Openraft treats a failed build as fatal, so snapshots are built outside it (`snapshots.rs`)
-    /// and it is only given finished ones. The exception is `force`: openraft must get a snapshot
-    /// when it starts with a purged log and no snapshot.
+    /// Openraft treats a failed build as fatal, so snapshots are normally built outside openraft
+    /// (`snapshots.rs`), which gets only finished snapshots. The exception is `force`: openraft
+    /// sets it when it starts with a purged log and no snapshot, and a snapshot must then be built
+    /// for it.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        // A snapshot received from the leader exists before it is installed, and openraft would
-        // search its log for that snapshot's last entry.
-        let applied = self.applied.index();
-        let reached = |file: &SnapshotFile| file.meta().last.map(|last| last.index) <= applied;
+        // Skip snapshots that are ahead of the applied state. A snapshot from the leader exists on
+        // disk before it is installed. If openraft got that snapshot, it would search its log for
+        // the snapshot's last entry, which the log may not have.
+        let applied_index = self.applied.index();
+        let snapshot = self
+            .snapshots
+            .all()
+            .into_iter()
+            .find(|file| file.meta().last.map(|last| last.index) <= applied_index);
 
-        match self.snapshots.all().into_iter().find(reached) {
-            Some(file) if !force => Some(SnapshotBuilder::Ready(file)),
-            None if !force => None,
-            _ => Some(self.get_snapshot_builder().await),
+        if force {
+            return Some(self.get_snapshot_builder().await);
         }
+        snapshot.map(SnapshotBuilder::Ready)
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -291,8 +314,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return Ok(Some(openraft::storage::Snapshot { meta, snapshot: file }));
         }
 
-        // Any snapshots that existed are corrupt. Entries purged from the log can reach a member
-        // only through a snapshot.
+        // There is no intact snapshot. A new snapshot is needed only if the log has been purged,
+        // because the purged entries can reach a member in no other way.
         if self.wal.purged().is_none() {
             return Ok(None);
         }
@@ -301,7 +324,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             event = "snapshot.none_intact",
             "no intact snapshot is left; taking a new one"
         );
-        self.get_snapshot_builder().await.build_snapshot().await.map(Some)
+        let mut builder = self.get_snapshot_builder().await;
+        let snapshot = builder.build_snapshot().await?;
+        Ok(Some(snapshot))
     }
 }
 

@@ -100,8 +100,8 @@ impl HeartbeatStream {
         first: pb::AppendRequest,
     ) -> Result<(Self, pb::AppendResponse), Status> {
         let (requests, outgoing) = tokio::sync::mpsc::channel(1);
-        let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-        let outgoing = futures::stream::iter([first]).chain(outgoing);
+        let outgoing = futures::stream::iter([first])
+            .chain(tokio_stream::wrappers::ReceiverStream::new(outgoing));
 
         let mut answers = client.append(outgoing).await?.into_inner();
         let answer = answers.message().await?.ok_or_else(|| Status::unavailable("no answer"))?;
@@ -109,12 +109,16 @@ impl HeartbeatStream {
     }
 
     async fn exchange(&mut self, request: pb::AppendRequest) -> Result<pb::AppendResponse, Status> {
-        let ended = || Status::unavailable("no answer");
+        let no_answer = || Status::unavailable("no answer");
 
         // If the stream has ended, its final status is more informative than the send error.
-        let sent = self.requests.send(request).await.map_err(|_| ended());
+        let is_sent = self.requests.send(request).await.is_ok();
         let answer = self.answers.message().await?;
-        sent.and(answer.ok_or_else(ended))
+        if !is_sent {
+            return Err(no_answer());
+        }
+
+        answer.ok_or_else(no_answer)
     }
 }
 
@@ -125,7 +129,8 @@ fn unreachable(error: impl std::error::Error + 'static) -> RPCError<TypeConfig> 
 }
 
 fn status_to_rpc_error(status: &Status) -> RPCError<TypeConfig> {
-    // Neither a full disk nor a disk copy's refusal ends immediately, so make openraft back off.
+    // The member's disk is full, or the member refuses because it was started from a disk copy.
+    // Neither condition ends quickly, so make openraft back off.
     if matches!(status.code(), tonic::Code::ResourceExhausted | tonic::Code::FailedPrecondition) {
         return RPCError::Unreachable(Unreachable::new(status));
     }
@@ -141,9 +146,10 @@ impl Connection {
     /// Waits until the entry that added the member is committed. No entries and no snapshot may be
     /// sent to the member before that.
     ///
-    /// Openraft starts to replicate to a learner when it appends that entry. If the next leader
-    /// discarded the entry, the server would have data without being a member. It could then not be
-    /// added again, because it would look like a server from before a restore (I7).
+    /// Openraft starts to replicate to a learner as soon as it appends that entry, before the
+    /// commit. If the next leader discarded the entry, the server would have data without being a
+    /// member. The server could then not be added again, because it would look like a server from
+    /// before a restore (I7).
     ///
     /// A new learner also waits for its snapshot (`guard/new_learners.rs`).
     async fn wait_until_joined(&self) -> Result<(), RPCError<TypeConfig>> {
@@ -155,12 +161,12 @@ impl Connection {
             .map_err(unreachable)?;
 
         let mut new_learners = self.peers.new_learners.subscribe();
-        let released = new_learners.wait_for(|waiting| !waiting.contains(&self.member.id));
-        tokio::time::timeout(RESPONSE_TIMEOUT, released)
+        let release = new_learners.wait_for(|learners| !learners.contains(&self.member.id));
+        tokio::time::timeout(RESPONSE_TIMEOUT, release)
             .await
             .map_err(|_| unreachable(message_error("its snapshot is not ready yet")))?
-            .map(drop)
-            .map_err(unreachable)
+            .map_err(unreachable)?;
+        Ok(())
     }
 
     fn client(&self) -> Result<PeerClient, RPCError<TypeConfig>> {
@@ -185,7 +191,7 @@ impl Connection {
 
     /// Returns a client on the control connection. Votes and heartbeats must not queue behind a
     /// batch of entries.
-    fn control(&self) -> Result<PeerClient, RPCError<TypeConfig>> {
+    fn control_client(&self) -> Result<PeerClient, RPCError<TypeConfig>> {
         self.peers.client(&self.member, ConnectionClass::Control).map_err(unreachable)
     }
 
@@ -195,31 +201,36 @@ impl Connection {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-        let heartbeats = self.heartbeats.take();
-        let heartbeats =
-            heartbeats.filter(|stream| self.peers.is_valid_at(&self.member, &stream.address));
+        // The stream is taken out, and is put back only after a successful exchange. A timeout or
+        // an error therefore drops it.
+        let heartbeats = self
+            .heartbeats
+            .take()
+            .filter(|stream| self.peers.is_valid_at(&self.member, &stream.address));
 
         let term = request.vote.leader_id.term;
-        let matching = request.prev_log_id.as_ref();
-        let matching = matching.map(position);
+        let matching = request.prev_log_id.as_ref().map(position);
         let request = encode_with_quorum_age(&self.peers, request);
-        let sent = Some(LogicalTime::now());
+        let sent_at = Some(LogicalTime::now());
 
         let exchange = async {
             match heartbeats {
                 Some(mut stream) => stream.exchange(request).await.map(|answer| (stream, answer)),
-                None => HeartbeatStream::open(self.address()?, self.control()?, request).await,
+                None => {
+                    HeartbeatStream::open(self.address()?, self.control_client()?, request).await
+                }
             }
             .map_err(unreachable)
         };
         let (heartbeats, answer) =
             tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(unreachable)??;
 
-        let result = decode_append_response(&self.peers, self.member.id, term, sent, answer)?;
-        if let (Err(AppendError::Conflict { .. }), Some(matching)) = (&result, matching)
+        let result = decode_append_response(&self.peers, self.member.id, term, sent_at, answer)?;
+        if matches!(result, Err(AppendError::Conflict { .. }))
+            && let Some(matching) = matching
             && !self.peers.is_reverted(self.member.id)
         {
-            return Err(self.lost_entries(term, matching));
+            return Err(self.report_lost_entries(term, matching));
         }
 
         // The follower closes the stream after a rejection.
@@ -228,9 +239,10 @@ impl Connection {
     }
 
     /// Handles a conflict response to a heartbeat. A heartbeat refers to the last entry that the
-    /// member acknowledged, so a member that lacks the entry has lost it. Openraft would panic, so
-    /// the member is reported to openraft as unreachable, and is told the reason.
-    fn lost_entries(&self, term: u64, matching: Position) -> RPCError<TypeConfig> {
+    /// member acknowledged, so a conflict means that the member has lost that entry. Openraft would
+    /// panic on this response, so the member is reported to openraft as unreachable instead. A
+    /// handshake tells the member the reason.
+    fn report_lost_entries(&self, term: u64, matching: Position) -> RPCError<TypeConfig> {
         self.peers.record_acknowledged(self.member.id, term, matching);
 
         let peers = Arc::clone(&self.peers);
@@ -249,11 +261,11 @@ impl Connection {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let answers = futures::stream::unfold((self, input), |(connection, mut input)| async {
+        futures::stream::unfold((self, input), |(connection, mut input)| async {
             let request = input.next().await?;
             Some((connection.send_heartbeat(request).await, (connection, input)))
-        });
-        answers.boxed()
+        })
+        .boxed()
     }
 
     /// Awaits a peer RPC within the response timeout, because openraft never cancels one. Any
@@ -274,9 +286,9 @@ impl Connection {
         }
     }
 
-    /// Sends only the first request of `input`, with retries. Openraft sends any others in its next
-    /// stream.
-    async fn probe(
+    /// Sends only the first request of `input`, with retries. The remaining requests are dropped,
+    /// and openraft sends them again in its next stream.
+    async fn send_first_request(
         &self,
         mut input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     ) -> Result<Option<AppendResult<TypeConfig>>, RPCError<TypeConfig>> {
@@ -308,24 +320,25 @@ impl Connection {
         let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
 
         let term = first.vote.leader_id.term;
-        let greeting = self.peers.handshake(&self.member, term).await;
-        greeting.map_err(|message| unreachable(message_error(message)))?;
+        self.peers
+            .handshake(&self.member, term)
+            .await
+            .map_err(|message| unreachable(message_error(message)))?;
 
         let traffic = InFlightTracker::default();
         let peers_for_encoding = self.peers.clone();
-        // End the stream at the first batch for which the member is on the deny-list or has moved
-        // to another address.
+        // Before each batch, check that the member is not on the deny-list and still has the same
+        // address. Otherwise the stream ends.
         let peers_for_check = self.peers.clone();
         let receiver = self.member.clone();
         let opened_address = address.clone();
-        let allowed = futures::stream::once(std::future::ready(first))
+        let requests = futures::stream::once(std::future::ready(first))
             .chain(Box::pin(piggyback_commits(input, |request| request.entries.is_empty())))
             .take_while(move |_| {
                 std::future::ready(peers_for_check.is_valid_at(&receiver, &opened_address))
-            });
-        let requests = traffic.track(
-            allowed.map(move |request| encode_with_quorum_age(&peers_for_encoding, request)),
-        );
+            })
+            .map(move |request| encode_with_quorum_age(&peers_for_encoding, request));
+        let requests = traffic.track(requests);
 
         let call = client.append(requests);
         let Ok(answers) = tokio::time::timeout(RESPONSE_TIMEOUT, call).await else {
@@ -379,18 +392,21 @@ fn encode_with_quorum_age(
     pb::AppendRequest { quorum_age_ms: peers.quorum_age_ms(), ..append_to_wire(request) }
 }
 
-/// Decodes a follower's response to a batch of `term`. `sent` is when the batch was sent, or `None`
-/// for an unsolicited response, which confirms no read.
+/// Decodes a follower's response to a batch of `term`. `sent_at` is when the batch was sent, or
+/// `None` for an unsolicited response, which confirms no read.
 fn decode_append_response(
     peers: &Peers,
     member: NodeId,
     term: u64,
-    sent: Option<LogicalTime>,
+    sent_at: Option<LogicalTime>,
     answer: pb::AppendResponse,
 ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
     let result = append_result_from_wire(answer, peers.now()).map_err(unreachable)?;
-    if let Some(sent) = sent.filter(|_| result.is_ok() && !peers.is_denied(member)) {
-        peers.confirmations.record(member, term, sent);
+    if let Some(sent_at) = sent_at
+        && result.is_ok()
+        && !peers.is_denied(member)
+    {
+        peers.confirmations.record(member, term, sent_at);
     }
 
     let own_id = peers.identity().id;
@@ -402,8 +418,9 @@ fn decode_append_response(
     }))
 }
 
-/// Waits for a follower's next response. With no request in flight, the follower may stay silent
-/// indefinitely. Otherwise a deadline applies, which is known only once a request is in flight.
+/// Waits for a follower's next response. While no request is in flight, the follower may stay
+/// silent indefinitely. A request can be sent during the wait and start a deadline, so the wait
+/// wakes up regularly to check for one.
 async fn next_append_response(
     peers: &Peers,
     member: NodeId,
@@ -412,10 +429,12 @@ async fn next_append_response(
     traffic: &InFlightTracker,
 ) -> Result<Option<Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, Elapsed> {
     let answer = loop {
-        let until = traffic.deadline().unwrap_or_else(|| Instant::now() + RESPONSE_TIMEOUT);
-        match tokio::time::timeout_at(until, answers.message()).await {
+        let deadline = traffic.deadline().unwrap_or_else(|| Instant::now() + RESPONSE_TIMEOUT);
+        match tokio::time::timeout_at(deadline, answers.message()).await {
             Ok(answer) => break answer,
-            Err(elapsed) if traffic.deadline().is_some_and(|until| until <= Instant::now()) => {
+            Err(elapsed)
+                if traffic.deadline().is_some_and(|deadline| deadline <= Instant::now()) =>
+            {
                 return Err(elapsed);
             }
             Err(_) => {}
@@ -424,7 +443,8 @@ async fn next_append_response(
 
     Ok(match answer {
         Ok(Some(response)) => {
-            Some(decode_append_response(peers, member, term, traffic.record_response(), response))
+            let sent_at = traffic.record_response();
+            Some(decode_append_response(peers, member, term, sent_at, response))
         }
         Ok(None) => None,
         Err(status) => Some(Err(status_to_rpc_error(&status))),
@@ -460,11 +480,14 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             return std::future::ready(Ok(self.send_heartbeats(input))).boxed();
         }
 
-        if std::mem::replace(&mut self.has_probed, true) {
+        if self.has_probed {
             return self.open_append(input).boxed();
         }
 
-        self.probe(input).map(|answer| Ok(futures::stream::iter(answer?.map(Ok)).boxed())).boxed()
+        self.has_probed = true;
+        self.send_first_request(input)
+            .map(|answer| Ok(futures::stream::iter(answer?.map(Ok)).boxed()))
+            .boxed()
     }
 
     async fn vote(
@@ -472,7 +495,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let mut client = self.control()?;
+        let mut client = self.control_client()?;
         let response = self.call_with_deadline(client.vote(vote_request_to_wire(&request))).await?;
         vote_response_from_wire(response, self.peers.now()).map_err(unreachable)
     }
@@ -482,13 +505,14 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let mut client = self.control()?;
-        let sent = Instant::now();
+        let mut client = self.control_client()?;
+        let sent_at = Instant::now();
         let response =
             self.call_with_deadline(client.pre_vote(vote_request_to_wire(&request))).await?;
 
-        // An election must succeed even if the distance has only just grown.
-        self.peers.round_trips.record(self.member.id, sent.elapsed());
+        // Record the round-trip time of the pre-vote, so that the election allows for the current
+        // latency even if it has only just increased.
+        self.peers.round_trips.record(self.member.id, sent_at.elapsed());
         vote_response_from_wire(response, self.peers.now()).map_err(unreachable)
     }
 
@@ -501,9 +525,12 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         self.wait_until_joined().await.map_err(StreamingError::from)?;
 
-        // A snapshot must not replace a log that is newer than the cluster's.
-        let greeting = self.peers.handshake(&self.member, vote.leader_id.term).await;
-        greeting.map_err(|message| StreamingError::from(unreachable(message_error(message))))?;
+        // The handshake fails if the member's log is newer than the cluster's, because a snapshot
+        // must not replace that log.
+        self.peers
+            .handshake(&self.member, vote.leader_id.term)
+            .await
+            .map_err(|message| StreamingError::from(unreachable(message_error(message))))?;
         let mut client = self.client().map_err(StreamingError::from)?;
 
         let file = snapshot.snapshot;
@@ -511,10 +538,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         let (sender, chunks) = tokio::sync::mpsc::channel(MAX_READ_AHEAD_CHUNKS);
         let peers = self.peers.clone();
         let to = self.member.id;
-        let denied = move || peers.is_denied(to);
         let size_bytes = file.bytes();
-        let sending = tokio::spawn(send_chunks(file, header, sender, denied));
-        let unsent = wait_for_send_error(sending, size_bytes);
+        let sending = tokio::spawn(send_chunks(file, header, sender, move || peers.is_denied(to)));
+        let send_error = wait_for_send_error(sending, size_bytes);
 
         let call = client.install_snapshot(tokio_stream::wrappers::ReceiverStream::new(chunks));
         let response = tokio::select! {
@@ -522,7 +548,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             closed = cancel => return Err(closed.into()),
             // A failed reader cuts the stream short, so the call fails as well. The reader's error
             // is more informative.
-            error = unsent => return Err(self.on_snapshot_send_error(&error)),
+            error = send_error => return Err(self.on_snapshot_send_error(&error)),
             response = call => response,
         };
 
@@ -548,7 +574,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         request: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let mut client = self.control()?;
+        let mut client = self.control_client()?;
         let wire = pb::TransferLeaderRequest {
             from: Some(vote_to_wire(request.from_leader())),
             to: *request.to_node_id(),

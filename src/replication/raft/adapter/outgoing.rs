@@ -14,9 +14,9 @@ use tokio::time::Instant;
 use crate::raft::health::distance::RESPONSE_TIMEOUT;
 use crate::raft::reads::confirm::LogicalTime;
 
-/// Minimum supported link speed (128 kbit/s), from which a large request gets extra time. Such a
-/// link can still deliver a batch of the maximum size. With a fixed timeout, that batch would be
-/// retried forever and never arrive.
+/// The slowest supported link speed (128 kbit/s). The timeout of a request is extended by the time
+/// that the request takes at this speed. With a fixed timeout, a batch of the maximum size would
+/// time out on a slow link and be retried forever.
 const MIN_BYTES_PER_SECOND: usize = 16 * 1024;
 
 /// How long a commit notification waits for entries to piggyback on. A disclosure on a follower of
@@ -43,8 +43,9 @@ struct InFlightRequest {
 struct InFlightState {
     /// The unanswered requests. Responses arrive in the same order.
     in_flight: VecDeque<InFlightRequest>,
-    /// Whether the connection's last poll found no request waiting. A connection can stay open
-    /// without accepting any data.
+    /// Whether the connection's last poll found no request waiting. If this is false, a deadline
+    /// applies even with no request in flight, because a connection can stay open without accepting
+    /// any data.
     drained: bool,
     /// When the last response arrived. Initially the time at which the stream was opened.
     last_response: Instant,
@@ -103,26 +104,26 @@ impl<S: Stream<Item: Message> + Unpin> Stream for TrackedStream<S> {
     type Item = S::Item;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
-        let polled = Pin::new(&mut self.requests).poll_next(cx);
+        let poll = Pin::new(&mut self.requests).poll_next(cx);
 
         let mut state = self.traffic.0.lock();
-        if let Poll::Ready(Some(request)) = &polled {
+        if let Poll::Ready(Some(request)) = &poll {
             state.in_flight.push_back(InFlightRequest {
                 sent_at: Instant::now(),
                 logical_sent_at: LogicalTime::now(),
                 size_bytes: request.encoded_len(),
             });
         }
-        state.drained = polled.is_pending();
+        state.drained = poll.is_pending();
         drop(state);
 
-        polled
+        poll
     }
 }
 
-/// Wraps a request stream so that a request which only carries the commit index is dropped if
-/// another request, which also carries it, follows shortly. Such requests would otherwise be half
-/// of all messages.
+/// Wraps a request stream to drop redundant requests. A request without entries only carries the
+/// commit index. It is dropped if another request follows shortly, because every request carries
+/// the commit index. Without this, half of all messages would have no entries.
 pub(super) fn piggyback_commits<S: Stream + Unpin>(
     requests: S,
     is_empty: fn(&S::Item) -> bool,
@@ -130,9 +131,9 @@ pub(super) fn piggyback_commits<S: Stream + Unpin>(
     futures::stream::unfold(requests.fuse(), move |mut requests| async move {
         let mut request = requests.next().await?;
 
-        let until = Instant::now() + COMMIT_PIGGYBACK_DELAY;
+        let deadline = Instant::now() + COMMIT_PIGGYBACK_DELAY;
         while is_empty(&request)
-            && let Ok(Some(next)) = tokio::time::timeout_at(until, requests.next()).await
+            && let Ok(Some(next)) = tokio::time::timeout_at(deadline, requests.next()).await
         {
             request = next;
         }
@@ -143,9 +144,10 @@ pub(super) fn piggyback_commits<S: Stream + Unpin>(
 
 /// Repeats a leader's first request to a member until it is answered, for at most five seconds.
 ///
-/// Only that request starts at the end of the log. If it fails, openraft bisects the whole log, in
-/// one exchange after another (findings/openraft-failed-first-probe.sh). Across sites, one
-/// lost packet of a new connection would then delay the first commit by ten seconds.
+/// Only the first request assumes that the member's log matches up to the end. If that request
+/// fails, openraft finds the match by bisecting the whole log, with one round trip per step
+/// (findings/openraft-failed-first-probe.sh). Between sites, one lost packet on a new connection
+/// would then delay the first commit by ten seconds.
 pub(super) async fn retry_probe<T, E, F>(send: impl Fn() -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,

@@ -18,7 +18,7 @@ pub(crate) struct Runtime(TokioRuntime);
 pub(crate) struct RuntimeRng;
 
 /// Returns a random number for an election timeout.
-pub(crate) fn draw() -> u64 {
+pub(crate) fn draw_random() -> u64 {
     static FIRST: OnceLock<u64> = OnceLock::new();
     if bug_injection::is(InjectedBug::TimeoutDrawnOnce) {
         *FIRST.get_or_init(runtime::random_u64)
@@ -31,18 +31,19 @@ impl rand::TryRng for RuntimeRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        let [a, b, c, d, ..] = draw().to_le_bytes();
+        let [a, b, c, d, ..] = draw_random().to_le_bytes();
         Ok(u32::from_le_bytes([a, b, c, d]))
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(draw())
+        Ok(draw_random())
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
         for piece in bytes.chunks_mut(8) {
-            let drawn = draw().to_le_bytes();
-            piece.iter_mut().zip(drawn).for_each(|(byte, drawn)| *byte = drawn);
+            for (byte, random_byte) in piece.iter_mut().zip(draw_random().to_le_bytes()) {
+                *byte = random_byte;
+            }
         }
         Ok(())
     }

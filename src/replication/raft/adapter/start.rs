@@ -18,16 +18,17 @@ const MAX_PAYLOAD_ENTRIES: u64 = 512;
 
 /// Validates the Raft timing settings and builds openraft's configuration.
 pub(crate) fn configure(times: &RaftTimeouts, sizes: &StorageSizes) -> Result<Arc<Config>, String> {
-    let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let to_millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
 
-    // A leader accepts writes only while it has the lease, so the lease must outlast two round
-    // trips between sites. Openraft's election timeouts otherwise only limit a leadership transfer.
+    // Openraft uses its maximum election timeout as the leader's lease. A leader accepts writes
+    // only while it has the lease, so the lease must outlast two round trips between sites. Apart
+    // from that, openraft's election timeouts only limit the duration of a leadership transfer.
     let lease = times.election_max.max(QUORUM_FRESHNESS_WINDOW);
     let config = Config {
         cluster_name: "holdfast".into(),
-        heartbeat_interval: ms(times.heartbeat),
-        election_timeout_min: ms(times.election_min.max(lease * 3 / 4)),
-        election_timeout_max: ms(lease),
+        heartbeat_interval: to_millis(times.heartbeat),
+        election_timeout_min: to_millis(times.election_min.max(lease * 3 / 4)),
+        election_timeout_max: to_millis(lease),
         // The timers are in `guard/heartbeat.rs` and `guard/election.rs`.
         enable_tick: false,
         enable_elect: false,
@@ -36,8 +37,8 @@ pub(crate) fn configure(times: &RaftTimeouts, sizes: &StorageSizes) -> Result<Ar
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: sizes.wal_keep_entries,
         enable_pre_vote: Some(true),
-        // A restarted leader would campaign immediately, without a pre-vote, and even if it runs on
-        // a disk copy and must not vote.
+        // If this were enabled, a restarted leader would campaign immediately and without a
+        // pre-vote, even if it runs on a disk copy and must not vote.
         enable_leader_restore: Some(false),
         ..Config::default()
     };
@@ -54,8 +55,9 @@ impl Consensus {
         log: LogStore,
         machine: StateMachine,
     ) -> Result<Self, String> {
-        let raft = Raft::new(id.get(), config, network, log, machine).await;
-        let raft = raft.map_err(|error| error.to_string())?;
+        let raft = Raft::new(id.get(), config, network, log, machine)
+            .await
+            .map_err(|error| error.to_string())?;
         Ok(Self::new(raft))
     }
 }

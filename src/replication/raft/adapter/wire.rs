@@ -44,10 +44,11 @@ pub(crate) fn vote_to_wire(vote: &Vote) -> pb::RaftVote {
 
 /// Decodes a vote received at `now`, and rejects implausibly high terms.
 ///
-/// A node that sees a higher term adopts it permanently and campaigns in the next one, so a single
-/// message with the maximum term would prevent all future elections. An election takes longer than
-/// a millisecond, so no cluster can have had more terms than the milliseconds elapsed since 1970.
-/// By the time of the next election, the limit has risen above any forged term.
+/// A node that sees a higher term adopts it permanently and campaigns in the next term. A single
+/// message with the maximum term would therefore prevent all future elections. The limit is the
+/// number of milliseconds since 1970: an election takes longer than a millisecond, so no real term
+/// can exceed it. The limit also rises with time, so the term after a forged one is valid by the
+/// next election.
 pub(crate) fn vote_from_wire(
     vote: Option<pb::RaftVote>,
     now: Timestamp,
@@ -77,9 +78,10 @@ pub(crate) fn check_sender_vote(vote: &Vote, sender: NodeId, leads: bool) -> Res
 
 /// Sanitises the vote with which `member` responded to a request that node `own_id` sent in `term`.
 ///
-/// If the vote names `own_id` in a later term, either it is forged or `own_id` was restarted from
-/// an older copy of its data. Openraft would make it the leader of that term without an election,
-/// although another node may have won it. In that case only the term is used.
+/// A vote that names `own_id` in a later term is either forged, or shows that `own_id` was
+/// restarted from an older copy of its data. Given that vote, openraft would make `own_id` the
+/// leader of that term without an election, although another node may have won it. So only its term
+/// is kept, as an uncommitted vote for `member`.
 pub(crate) fn sanitise_response_vote(
     received: Vote,
     own_id: NodeId,
@@ -150,8 +152,8 @@ pub(crate) fn encode_stored_membership(stored: &StoredMembership) -> Bytes {
 pub(crate) fn stored_membership_from_wire(
     stored: pb::StoredMembership,
 ) -> Result<StoredMembership, WireError> {
-    let membership =
-        membership_from_wire(stored.membership.ok_or(WireError("membership is missing"))?)?;
+    let membership = stored.membership.ok_or(WireError("membership is missing"))?;
+    let membership = membership_from_wire(membership)?;
     Ok(StoredMembership::new(stored.log_id.map(log_id_from_wire), membership))
 }
 
@@ -186,7 +188,8 @@ pub(crate) fn entry_from_wire(entry: pb::Entry) -> Result<Entry, WireError> {
         pb::entry::Payload::Command(bytes) => bytes.len(),
         pb::entry::Payload::Membership(membership) => membership.encoded_len(),
     };
-    // Openraft treats a failed append as fatal.
+    // Reject an oversized entry here, because the log would refuse it and openraft treats a failed
+    // append as fatal.
     if size_bytes > MAX_ENTRY_BYTES {
         return Err(WireError("an entry exceeds the maximum log entry size"));
     }
@@ -215,12 +218,14 @@ pub(crate) fn append_from_wire(
     request: pb::AppendRequest,
     now: Timestamp,
 ) -> Result<AppendEntriesRequest<TypeConfig>, WireError> {
-    let entries: Result<Vec<_>, _> = request.entries.into_iter().map(entry_from_wire).collect();
+    let vote = vote_from_wire(request.vote, now)?;
+    let entries =
+        request.entries.into_iter().map(entry_from_wire).collect::<Result<Vec<_>, _>>()?;
     let request = AppendEntriesRequest::<TypeConfig> {
-        vote: vote_from_wire(request.vote, now)?,
+        vote,
         prev_log_id: request.prev_log_id.map(log_id_from_wire),
         leader_commit: request.leader_commit.map(log_id_from_wire),
-        entries: entries?,
+        entries,
     };
 
     // Openraft assumes that entries are consecutive, so a request that violates this is rejected
@@ -236,10 +241,11 @@ pub(crate) fn append_from_wire(
         last = Some(id);
     }
 
-    // A node with an entry of a later term than all other nodes would never again vote for another
-    // node.
-    let newest = last.into_iter().chain(request.leader_commit).map(|id| id.leader_id.term).max();
-    if newest > Some(request.vote.leader_id.term) {
+    // No entry may have a later term than the leader's vote. With such an entry, this node's log
+    // would look newer than every other log, so the node would never again vote for another node.
+    let newest_term =
+        last.into_iter().chain(request.leader_commit).map(|id| id.leader_id.term).max();
+    if newest_term > Some(request.vote.leader_id.term) {
         return Err(WireError("an entry is of a later term than the vote"));
     }
 
@@ -270,7 +276,8 @@ pub(crate) fn append_result_from_wire(
         Wire::Accepted(accepted) => Ok(accepted.log_id.map(log_id_from_wire)),
         Wire::Conflict(pb::AppendConflict { log_id, hint }) => {
             let log_id = log_id_from_wire(log_id.ok_or(WireError("conflict.log_id is missing"))?);
-            // The follower has removed the conflicting entry and all later ones.
+            // The follower has removed the conflicting entry and all later ones, so its hint can
+            // name only earlier entries.
             if hint.iter().any(|id| id.index >= log_id.index) {
                 return Err(WireError("conflict.hint is not before the conflict"));
             }
@@ -342,12 +349,10 @@ pub(crate) fn snapshot_header_from_wire(
         return Err(WireError("the snapshot is of a later term than the vote"));
     }
 
-    let last_membership =
-        stored_membership_from_wire(header.membership.ok_or(WireError("membership is missing"))?)?;
-    Ok((
-        vote,
-        SnapshotMeta { last_log_id: header.last_log_id.map(log_id_from_wire), last_membership },
-    ))
+    let membership = header.membership.ok_or(WireError("membership is missing"))?;
+    let last_membership = stored_membership_from_wire(membership)?;
+    let last_log_id = header.last_log_id.map(log_id_from_wire);
+    Ok((vote, SnapshotMeta { last_log_id, last_membership }))
 }
 
 #[cfg(test)]

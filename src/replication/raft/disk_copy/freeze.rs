@@ -4,7 +4,8 @@
 //! which becomes part of the copy. A node that starts with the marker may lack entries that it had
 //! acknowledged, and cannot vote until it has caught up with a leader (`guard/disk_copy.rs`).
 //!
-//! A freeze never takes priority over the service: the node writes again if the others need it.
+//! Availability takes priority over a freeze: the node resumes writing if the other voters cannot
+//! keep the cluster available without it.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
@@ -37,7 +38,7 @@ struct FreezeGuard {
 
 impl Drop for FreezeGuard {
     fn drop(&mut self) {
-        *self.node.0.freezer.freeze.lock() = None;
+        *self.node.inner.freezer.freeze.lock() = None;
     }
 }
 
@@ -49,8 +50,9 @@ impl Node {
     /// Fails if they cannot, or if the node is already frozen. Nothing has changed in that case.
     pub async fn freeze(&self, at_most: Duration) -> Result<(), RaftError> {
         self.check_running()?;
-        if self.0.link.peers.disk_copy.is_copy() {
-            // The thaw would remove the marker that this node still needs.
+        if self.inner.link.peers.disk_copy.is_copy() {
+            // Ending the freeze would remove the freeze marker, which this node needs until it has
+            // caught up.
             let reason = "this server was started from a disk copy and has not caught up yet";
             return Err(RaftError::Membership(reason.into()));
         }
@@ -59,7 +61,7 @@ impl Node {
         let (thaw, thawed) = channel();
         let (ends, over) = watch::channel(());
         {
-            let mut freeze = self.0.freezer.freeze.lock();
+            let mut freeze = self.inner.freezer.freeze.lock();
             if freeze.is_some() {
                 return Err(RaftError::Membership("this server is frozen already".into()));
             }
@@ -77,8 +79,8 @@ impl Node {
         thawed: Receiver<()>,
         guard: FreezeGuard,
     ) -> Result<(), RaftError> {
-        // This node already reports itself as frozen. Of two nodes that start at the same time, at
-        // least one therefore sees the other.
+        // This node reports itself as frozen before it surveys the others. If two nodes start a
+        // freeze at the same time, at least one of them therefore sees that the other is frozen.
         let survey = self.survey().await;
         if !self.others_serve(&survey, |voter| !voter.frozen) {
             let reason = "the cluster would stop while this server is frozen, because another \
@@ -87,13 +89,14 @@ impl Node {
         }
 
         if self.is_leader() && survey.voters.len() > 1 {
-            self.0.link.change_here(Change::Transfer(None)).await?;
+            self.inner.link.change_here(Change::Transfer(None)).await?;
         }
 
         let (quiesced, quiesced_rx) = tokio::sync::oneshot::channel();
-        let thread = std::thread::Builder::new().name("freeze".to_owned());
-        let spawned = thread.spawn(move || guard.node.run_freeze(at_most, &thawed, quiesced));
-        spawned.map_err(stopped)?;
+        std::thread::Builder::new()
+            .name("freeze".to_owned())
+            .spawn(move || guard.node.run_freeze(at_most, &thawed, quiesced))
+            .map_err(stopped)?;
 
         match tokio::time::timeout(QUIESCE_TIMEOUT, quiesced_rx).await {
             Ok(Ok(result)) => result,
@@ -108,7 +111,7 @@ impl Node {
     /// frozen, or has had to write during the freeze.
     pub async fn thaw(&self) -> bool {
         let (mut over, is_interrupted) = {
-            let mut freeze = self.0.freezer.freeze.lock();
+            let mut freeze = self.inner.freezer.freeze.lock();
             let Some(freeze) = freeze.as_mut() else { return false };
             freeze.thaw = None;
             (freeze.over.clone(), freeze.is_interrupted)
@@ -125,32 +128,37 @@ impl Node {
         thawed: &Receiver<()>,
         quiesced: tokio::sync::oneshot::Sender<Result<(), RaftError>>,
     ) {
-        let view = &self.0.applied.state_store;
-        let data_dir = &self.0.data_dir;
-        let last = self.0.link.wal.last().map_or(0, |last| last.index);
-        let begun = Instant::now();
-        let now = self.0.link.time.now();
+        let view = &self.inner.applied.state_store;
+        let data_dir = &self.inner.data_dir;
+        let last = self.inner.link.wal.last().map_or(0, |last| last.index);
+        let started_at = Instant::now();
+        let now = self.inner.link.time.now();
 
-        let marked = data_dir.mark_frozen(now, last, at_most);
-        if let Err(error) = marked.map_err(stopped).and_then(|()| view.flush().map_err(stopped)) {
+        let flush_result = data_dir
+            .mark_frozen(now, last, at_most)
+            .map_err(stopped)
+            .and_then(|()| view.flush().map_err(stopped));
+        if let Err(error) = flush_result {
             // Sending fails only if the caller has stopped waiting.
             drop(quiesced.send(Err(error)));
         } else {
-            let paused = (view.pause_writer(), self.0.freezer.write_barrier.close());
+            let pause_guards = (view.pause_writer(), self.inner.freezer.write_barrier.close());
             tracing::info!(at_most = at_most.as_secs(), "frozen: nothing is written to the disk");
 
             // If the caller has gone away, do not wait for it to end the freeze.
             let is_caller_waiting = quiesced.send(Ok(())).is_ok();
-            let mut ended =
+            let mut wakeup =
                 if is_caller_waiting { Some(thawed.recv_timeout(at_most)) } else { None };
-            drop(paused);
+            drop(pause_guards);
 
-            if ended == Some(Ok(())) {
-                // The marker stays, so that a snapshot which is taken now is still known as a copy.
-                ended = Some(thawed.recv_timeout(at_most.saturating_sub(begun.elapsed())));
+            if wakeup == Some(Ok(())) {
+                // A message means that the freeze was interrupted, and the node writes again. Keep
+                // the marker until the thaw or the timeout, so that a disk snapshot taken in the
+                // meantime is still recognised as a copy.
+                wakeup = Some(thawed.recv_timeout(at_most.saturating_sub(started_at.elapsed())));
             }
 
-            if ended == Some(Err(RecvTimeoutError::Timeout)) {
+            if wakeup == Some(Err(RecvTimeoutError::Timeout)) {
                 tracing::warn!(
                     seconds = at_most.as_secs(),
                     event = "freeze.timed_out",
@@ -160,7 +168,7 @@ impl Node {
         }
 
         match data_dir.clear_frozen_marker() {
-            Ok(()) => tracing::info!(seconds = begun.elapsed().as_secs(), "thawed"),
+            Ok(()) => tracing::info!(seconds = started_at.elapsed().as_secs(), "thawed"),
             Err(error) => {
                 tracing::error!(
                     %error,
@@ -171,17 +179,19 @@ impl Node {
         }
     }
 
-    /// Returns true if the other voters that satisfy `counts` can do all that the cluster can do
-    /// with this node. The only server of a cluster may always be frozen.
+    /// Returns true if the cluster stays fully available without this node. The other voters that
+    /// satisfy `counts` must form a quorum. If any voter is unsealed, one of them must be unsealed
+    /// too, so that keys can still be disclosed. Always true for a cluster with one voter.
     fn others_serve(&self, survey: &Survey, counts: impl Fn(&Condition) -> bool) -> bool {
-        let own_id = self.0.identity.id;
+        let own_id = self.inner.identity.id;
         let serves = |id, voter: &Condition| id != own_id && voter.serves && counts(voter);
 
         let mut unsealed = survey.present().filter(|(_, voter)| voter.unsealed).peekable();
         let discloses =
             unsealed.peek().is_none() || unsealed.any(|(member, voter)| serves(member.id, voter));
 
-        survey.voters.len() <= 1 || survey.has_quorum(serves) && discloses
+        let is_only_server = survey.voters.len() <= 1;
+        is_only_server || (survey.has_quorum(serves) && discloses)
     }
 
     /// Lets the frozen node write again if the other voters stop serving. Runs until then, or until
@@ -193,24 +203,22 @@ impl Node {
             tokio::time::sleep(SERVICE_POLL_INTERVAL).await;
             let survey = self.survey().await;
 
-            // A voter whose disk hangs still responds, but applies none of its entries.
-            let is_stalled = |voter: &Condition| {
-                previous_survey.iter().flat_map(Survey::present).any(|(_, earlier)| {
-                    (&earlier.process, earlier.applied_index)
-                        == (&voter.process, voter.applied_index)
-                        && log_end(earlier).index > voter.applied_index
-                })
-            };
-
-            let serves = self.others_serve(&survey, |voter| !is_stalled(voter));
+            let serves =
+                self.others_serve(&survey, |voter| !is_stalled(voter, previous_survey.as_ref()));
             failed_polls = if serves { 0 } else { failed_polls + 1 };
             previous_survey = Some(survey);
         }
 
-        let mut freeze = self.0.freezer.freeze.lock();
-        if let Some(freeze) = freeze.as_mut().filter(|freeze| freeze.over.same_channel(&over))
-            && freeze.thaw.as_ref().is_some_and(|thaw| thaw.send(()).is_ok())
-        {
+        let mut freeze = self.inner.freezer.freeze.lock();
+        let Some(freeze) = freeze.as_mut() else { return };
+
+        // A different channel belongs to a later freeze, which has its own task.
+        if !freeze.over.same_channel(&over) {
+            return;
+        }
+        let Some(thaw) = &freeze.thaw else { return };
+
+        if thaw.send(()).is_ok() {
             freeze.is_interrupted = true;
             tracing::warn!(
                 event = "freeze.interrupted",
@@ -219,4 +227,15 @@ impl Node {
             );
         }
     }
+}
+
+/// Returns true if the voter had unapplied entries at the previous survey and has applied nothing
+/// since. This detects a hanging disk, with which a voter still responds but applies nothing.
+fn is_stalled(voter: &Condition, previous_survey: Option<&Survey>) -> bool {
+    let Some(previous_survey) = previous_survey else { return false };
+    previous_survey.present().any(|(_, earlier)| {
+        earlier.process == voter.process
+            && earlier.applied_index == voter.applied_index
+            && log_end(earlier).index > voter.applied_index
+    })
 }

@@ -1,12 +1,14 @@
 //! Continues a cluster from disk copies.
 //!
-//! A copy may lack entries that it had acknowledged, so it counts for no quorum. If the other
-//! voters are no quorum either, the cluster can only continue from the newest log that is left.
-//! That is a restore. It needs a confirmation unless every voter is a copy and has responded.
+//! A copy may lack entries that it had acknowledged, so it does not count towards any quorum. If
+//! the intact voters do not form a quorum on their own, the cluster can only continue from the
+//! newest remaining log. This rollback is treated as a restore. It needs a confirmation, unless
+//! every voter is a copy and has responded.
 //!
-//! The node with the newest log appends the entry with a restore's safeguards *before* any
-//! election, and copies vote only for a log that has this entry. Every leader therefore applies the
-//! safeguards before any new command, whichever node crashes in between.
+//! The node with the newest log appends a rollback entry, which activates the safeguards of a
+//! restore, *before* any election. Copies vote only for a candidate whose log has this entry. Every
+//! leader therefore applies the safeguards before any new command, even if a node crashes in
+//! between.
 
 use std::fmt;
 use std::time::Duration;
@@ -27,8 +29,8 @@ use crate::raft::node::Node;
 use crate::raft::restore::encode_unproposed;
 use crate::raft::transport::peers::ConnectionClass;
 
-/// The leader that the term of a rollback entry names. No member has this id, so none can lead in
-/// that term or write another entry in it.
+/// The node id that is recorded as the leader of a rollback entry's term. No member has this id, so
+/// no member can lead in that term or write another entry in it.
 const NO_LEADER: u64 = u64::MAX;
 /// Timeout for the election after a rollback entry has been appended.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -40,14 +42,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const COUNT_PAGE_RECORDS: usize = 1024;
 
 impl Survey {
-    /// Returns true if the voters that have responded cannot elect a leader, and one is a copy.
+    /// Returns true if disk copies prevent an election: a responding voter is a copy, no responding
+    /// voter knows a leader, and the intact ones among them are not a quorum.
     pub(crate) fn is_blocked_by_copies(&self) -> bool {
         self.present().any(|(_, voter)| voter.copied)
             && !self.present().any(|(_, voter)| voter.knows_leader)
             && !self.has_quorum(|_, voter| !voter.copied)
     }
 
-    /// Returns true if a rollback needs no confirmation, because no other disk can be waited for.
+    /// Returns true if every voter has responded and is a copy. A rollback then needs no
+    /// confirmation, because there is no intact disk to wait for.
     pub(crate) fn has_only_copies(&self) -> bool {
         self.missing().next().is_none() && self.present().all(|(_, voter)| voter.copied)
     }
@@ -60,38 +64,54 @@ impl Survey {
 
     /// Returns the voter from whose log a rollback continues, or the reason why there can be none.
     fn rollback_source(&self) -> Result<(&Member, &Condition), RaftError> {
-        let refuse = |reason| RaftError::Membership(format!("{reason}: {self}"));
+        let refusal_error = |reason| RaftError::Membership(format!("{reason}: {self}"));
         if !self.is_blocked_by_copies() {
-            return Err(refuse("no disk copy prevents an election, so there is nothing to resume"));
+            return Err(refusal_error(
+                "no disk copy prevents an election, so there is nothing to resume",
+            ));
         }
 
-        self.newest().filter(|_| self.has_quorum(|_, _| true)).ok_or_else(|| {
-            refuse(
-                "a majority of the servers must run; start another one, or see \"Restore a \
-                 cluster\" in the manual",
-            )
-        })
+        if let Some(newest) = self.newest()
+            && self.has_quorum(|_, _| true)
+        {
+            return Ok(newest);
+        }
+
+        Err(refusal_error(
+            "a majority of the servers must run; start another one, or see \"Restore a cluster\" \
+             in the manual",
+        ))
     }
 
-    fn response(&self, newest: NodeId) -> pb::ResumeResponse {
-        let voters = self.voters.iter().map(|(id, (_, condition))| pb::SurveyedVoter {
-            node_id: id.get(),
-            condition: condition.clone(),
-        });
-        pb::ResumeResponse { newest: newest.get(), voters: voters.collect() }
+    fn to_resume_response(&self, newest: NodeId) -> pb::ResumeResponse {
+        let voters = self
+            .voters
+            .iter()
+            .map(|(id, voter)| pb::SurveyedVoter {
+                node_id: id.get(),
+                condition: voter.condition.clone(),
+            })
+            .collect();
+        pb::ResumeResponse { newest: newest.get(), voters }
     }
 }
 
 impl fmt::Display for Survey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let voters = self.voters.iter().map(|(id, (_, condition))| {
-            let Some(voter) = condition else { return format!("node {id} does not answer") };
-            let Position { term, index } = log_end(voter);
-            let disk = if voter.copied { "a disk copy" } else { "intact" };
-            format!("node {id} is {disk} (term {term}, index {index})")
-        });
+        let descriptions: Vec<_> = self
+            .voters
+            .iter()
+            .map(|(id, voter)| {
+                let Some(condition) = &voter.condition else {
+                    return format!("node {id} does not answer");
+                };
+                let Position { term, index } = log_end(condition);
+                let disk = if condition.copied { "a disk copy" } else { "intact" };
+                format!("node {id} is {disk} (term {term}, index {index})")
+            })
+            .collect();
 
-        f.write_str(&voters.collect::<Vec<_>>().join(", "))
+        f.write_str(&descriptions.join(", "))
     }
 }
 
@@ -107,19 +127,23 @@ impl Node {
             let survey = self.survey_with_retries().await;
             let (newest, _) = survey.rollback_source()?;
             if !confirmed {
-                return Ok(survey.response(newest.id));
+                return Ok(survey.to_resume_response(newest.id));
             }
 
-            if newest.id == self.0.identity.id {
+            if newest.id == self.inner.identity.id {
                 // A separate task runs to completion even if the caller is interrupted.
-                return tokio::spawn(self.clone().roll_back(true)).await.map_err(stopped)?;
+                let confirmed = true;
+                return tokio::spawn(self.clone().roll_back(confirmed)).await.map_err(stopped)?;
             }
 
-            let mut client = self.0.link.peers.client(newest, ConnectionClass::Control)?;
-            let response = client.resume(pb::ResumeRequest { confirmed }).await;
-            response.map(tonic::Response::into_inner).map_err(|status| {
-                RaftError::Membership(format!("node {}: {}", newest.id, status.message()))
-            })
+            let mut client = self.inner.link.peers.client(newest, ConnectionClass::Control)?;
+            client
+                .resume(pb::ResumeRequest { confirmed })
+                .await
+                .map(tonic::Response::into_inner)
+                .map_err(|status| {
+                    RaftError::Membership(format!("node {}: {}", newest.id, status.message()))
+                })
         })
     }
 
@@ -137,7 +161,7 @@ impl Node {
 
     /// Continues from this node's log, provided that it is the newest one, and waits for a leader.
     pub(crate) async fn roll_back(self, confirmed: bool) -> Result<pb::ResumeResponse, RaftError> {
-        let link = &self.0.link;
+        let link = &self.inner.link;
         let node = self.clone();
         let _one_at_a_time = link.peers.disk_copy.rollback_lock.lock().await;
 
@@ -146,9 +170,12 @@ impl Node {
             return Err(RaftError::Refused(Refusal::DiskLow));
         }
 
-        // Counting can take seconds, so it precedes the survey on which the decision rests.
-        let devices = blocking(move || count_devices(node.state_store())).await;
-        let devices = devices.map_err(stopped)?.map_err(stopped)?;
+        // Counting can take seconds. It is done first, so that the survey is still current when the
+        // decision is made.
+        let devices = blocking(move || count_devices(node.state_store()))
+            .await
+            .map_err(stopped)?
+            .map_err(stopped)?;
 
         let survey = self.survey_with_retries().await;
         let (newest, own_condition) = survey.rollback_source()?;
@@ -156,16 +183,15 @@ impl Node {
             return Err(changed_meanwhile());
         }
 
-        // The lost history may have used the next terms, and a missing server may still have their
-        // entries. No cluster holds an election every second, so the time is above all of them.
-        let terms = survey.present().map(|(_, voter)| voter.term.saturating_add(1));
-        let term = terms.fold(link.time.now().as_millis() / 1000, u64::max);
-        self.append_rollback(
-            term,
-            log_end(own_condition),
-            &self.rollback_command(&survey, devices),
-        )
-        .await?;
+        // Choose a term that the lost history cannot have used, because a missing server may still
+        // have entries of the terms that follow the surveyed ones. The Unix time in seconds is
+        // above all those terms, since no cluster holds an election every second.
+        let term = survey
+            .present()
+            .map(|(_, voter)| voter.term.saturating_add(1))
+            .fold(link.time.now().as_millis() / 1000, u64::max);
+        let command = self.rollback_command(&survey, devices);
+        self.append_rollback(term, log_end(own_condition), &command).await?;
         tracing::warn!(
             voters = %survey,
             confirmed,
@@ -176,12 +202,14 @@ impl Node {
 
         link.peers.disk_copy.join_rollback(term);
         link.raft.set_voting(true);
-        if timeout(ELECTION_TIMEOUT, self.announce_until_elected(&survey, term)).await == Ok(true) {
-            return Ok(survey.response(newest.id));
+        let election = timeout(ELECTION_TIMEOUT, self.announce_until_elected(&survey, term)).await;
+        if election == Ok(true) {
+            return Ok(survey.to_resume_response(newest.id));
         }
 
-        // The intact voters may continue without this copy. If it won a later election, it would
-        // undo what they have acknowledged.
+        // The election has failed, so this copy stops campaigning. The intact voters may continue
+        // without it, and if it won a later election, it would undo the writes that they have
+        // acknowledged.
         if link.peers.disk_copy.is_copy() && !self.is_leader() {
             link.raft.set_voting(false);
             *link.peers.disk_copy.appended.lock() = None;
@@ -192,20 +220,21 @@ impl Node {
     }
 
     fn rollback_command(&self, survey: &Survey, devices: u64) -> Command {
-        let copies = survey.present().filter(|(_, voter)| voter.copied);
+        let copied_nodes =
+            survey.present().filter(|(_, voter)| voter.copied).map(|(member, _)| member.id);
         let details = AuditDetails::of(Detail::Event, AuditCode::Rollback)
-            .with(Detail::Node, self.0.identity.id)
-            .with_all(Detail::CopiedNodes, copies.map(|(member, _)| member.id))
+            .with(Detail::Node, self.inner.identity.id)
+            .with_all(Detail::CopiedNodes, copied_nodes)
             .with_all(Detail::MissingNodes, survey.missing());
 
         Command {
             salt: random_salt(),
             address: None,
-            actor: Actor::Node(self.0.identity.id),
+            actor: Actor::Node(self.inner.identity.id),
             certificate: None,
             claims: Default::default(),
             request_id: RequestId::new(random_uuid()),
-            time: self.0.link.time.now(),
+            time: self.inner.link.time.now(),
             body: CommandBody::Rollback { details, devices },
         }
     }
@@ -219,17 +248,25 @@ impl Node {
         command: &Command,
     ) -> Result<(), RaftError> {
         let entry = encode_unproposed(command);
-        holdfast_state::codec::check_entry(&entry, self.0.applied.version()).map_err(stopped)?;
+        holdfast_state::codec::check_entry(&entry, self.inner.applied.version())
+            .map_err(stopped)?;
 
         let vote = Some(pb::RaftVote { term, node_id: Some(NO_LEADER), committed: true });
         let empty = pb::AppendRequest { vote, ..Default::default() };
-        // The new term comes first, so that no leader, not even this node, extends the log further.
+        // First adopt the new term with an empty request. From then on no leader of an earlier
+        // term, not even this node, can extend the log.
         self.append_locally(empty.clone()).await?;
 
-        let after = self.0.link.wal.last().filter(|last| last.term == surveyed.term);
-        let after = after.ok_or_else(changed_meanwhile)?;
+        // If the last entry has another term than in the survey, a leader was elected in between.
+        let after = self
+            .inner
+            .link
+            .wal
+            .last()
+            .filter(|last| last.term == surveyed.term)
+            .ok_or_else(changed_meanwhile)?;
         let discarded = DiscardedLog { after, before_term: term };
-        *self.0.link.peers.disk_copy.appended.lock() = Some(discarded);
+        *self.inner.link.peers.disk_copy.appended.lock() = Some(discarded);
 
         let entries = vec![pb::Entry {
             log_id: Some(pb::LogId { term, index: after.index.saturating_add(1) }),
@@ -240,10 +277,15 @@ impl Node {
     }
 
     async fn append_locally(&self, request: pb::AppendRequest) -> Result<(), RaftError> {
-        let request = append_from_wire(request, self.0.link.time.now()).map_err(stopped)?;
-        let mut results = self.0.link.raft.append(futures::stream::iter([request])).boxed();
-        let result = results.next().await.ok_or_else(|| stopped("the consensus has ended"))?;
-        result.map_err(stopped)?.map(drop).map_err(|_| changed_meanwhile())
+        let request = append_from_wire(request, self.inner.link.time.now()).map_err(stopped)?;
+        let mut results = self.inner.link.raft.append(futures::stream::iter([request])).boxed();
+        results
+            .next()
+            .await
+            .ok_or_else(|| stopped("the consensus has ended"))?
+            .map_err(stopped)?
+            .map_err(|_| changed_meanwhile())?;
+        Ok(())
     }
 
     /// Announces the rollback of `term` to the surveyed processes until there is a leader. Returns
@@ -254,7 +296,7 @@ impl Node {
             for (member, voter) in survey.present() {
                 let process = voter.process.clone();
                 let request = pb::SurveyRequest { rollback_term: term, process };
-                if member.id != self.0.identity.id {
+                if member.id != self.inner.identity.id {
                     calls.push(self.survey_member(member, request));
                 }
             }
@@ -265,7 +307,7 @@ impl Node {
             }
         }
 
-        self.0.link.wal.last().is_some_and(|last| last.term > term)
+        self.inner.link.wal.last().is_some_and(|last| last.term > term)
     }
 }
 
@@ -280,10 +322,12 @@ fn count_devices(store: &impl Store) -> Result<u64, StoreError> {
     loop {
         let page = store.scan(Table::Devices, &[], &from, COUNT_PAGE_RECORDS)?;
         let Some((last, _)) = page.last() else { return Ok(count) };
+
+        // Appending a zero byte gives the smallest key after `last`.
         from = [last.as_ref(), &[0]].concat();
 
-        let real_devices =
-            page.iter().filter(|(key, _)| key.as_ref() != DeviceId::SETUP_CHECK.as_bytes());
-        count += real_devices.count() as u64;
+        count +=
+            page.iter().filter(|(key, _)| key.as_ref() != DeviceId::SETUP_CHECK.as_bytes()).count()
+                as u64;
     }
 }

@@ -5,7 +5,7 @@ use holdfast_state::{DiscardedLog, Position};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-/// A node's knowledge of disk copies and rollbacks. It ends with the process.
+/// A node's knowledge of disk copies and rollbacks. It is kept only in memory.
 #[derive(Default)]
 pub(crate) struct DiskCopyState {
     /// `Some` from a start from a disk copy until the node has caught up with a leader.
@@ -18,7 +18,8 @@ pub(crate) struct DiskCopyState {
 
 #[derive(Default, Clone, Copy)]
 struct Permissions {
-    /// The term of the rollback for which the copy's log was compared.
+    /// The term of the rollback that this copy has joined. The copy votes only for logs that reach
+    /// this term.
     rollback_term: Option<u64>,
     /// The first term whose leader the copy follows.
     follows_from: Option<u64>,
@@ -37,7 +38,8 @@ impl DiskCopyState {
 
     /// Lets a copy take part in the history that begins with the rollback entry of `term`.
     pub(crate) fn join_rollback(&self, term: u64) {
-        if let Some(copy) = self.copy.lock().as_mut().filter(|copy| copy.rollback_term < Some(term))
+        if let Some(copy) = self.copy.lock().as_mut()
+            && copy.rollback_term < Some(term)
         {
             *copy = Permissions { rollback_term: Some(term), follows_from: Some(term) };
         }
@@ -45,7 +47,8 @@ impl DiskCopyState {
 
     /// Joins the rollback that a survey announces, if it is addressed to this node's `process`.
     pub(crate) fn on_survey(&self, request: &SurveyRequest, process: Uuid) {
-        if request.rollback_term != 0 && request.process == process.as_bytes().as_slice() {
+        let announces_rollback = request.rollback_term != 0;
+        if announces_rollback && request.process == process.as_bytes().as_slice() {
             self.join_rollback(request.rollback_term);
         }
     }
@@ -64,7 +67,8 @@ impl DiskCopyState {
 
     /// Returns true if the node may vote for a candidate whose log ends at `last`.
     pub(crate) fn may_vote_for(&self, last: Option<Position>) -> bool {
-        let has_entry = |term| last.is_some_and(|last| last.term >= term);
-        self.copy.lock().is_none_or(|copy| copy.rollback_term.is_some_and(has_entry))
+        let Some(copy) = *self.copy.lock() else { return true };
+        let (Some(rollback_term), Some(last)) = (copy.rollback_term, last) else { return false };
+        last.term >= rollback_term
     }
 }

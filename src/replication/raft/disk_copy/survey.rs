@@ -20,26 +20,35 @@ pub(crate) type Condition = pb::SurveyResponse;
 pub(crate) struct Survey {
     /// One set of voters, or two during a change of the membership.
     voter_sets: Vec<BTreeSet<u64>>,
-    /// Each voter, and its condition if it has responded.
-    pub(crate) voters: BTreeMap<NodeId, (Member, Option<Condition>)>,
+    pub(crate) voters: BTreeMap<NodeId, Voter>,
+}
+
+/// A voter that a survey has asked.
+pub(crate) struct Voter {
+    member: Member,
+    /// The voter's condition, if it has responded.
+    pub(crate) condition: Option<Condition>,
 }
 
 impl Survey {
     /// Returns the voters that have responded.
     pub(crate) fn present(&self) -> impl Iterator<Item = (&Member, &Condition)> {
-        self.voters.values().filter_map(|(member, condition)| Some((member, condition.as_ref()?)))
+        self.voters.values().filter_map(|voter| Some((&voter.member, voter.condition.as_ref()?)))
     }
 
     /// Returns the voters that have not responded.
     pub(crate) fn missing(&self) -> impl Iterator<Item = NodeId> {
-        self.voters.iter().filter(|(_, (_, condition))| condition.is_none()).map(|(id, _)| *id)
+        self.voters.iter().filter(|(_, voter)| voter.condition.is_none()).map(|(id, _)| *id)
     }
 
     /// Returns true if the voters that have responded and satisfy `counts` are a quorum.
     pub(crate) fn has_quorum(&self, counts: impl Fn(NodeId, &Condition) -> bool) -> bool {
-        let counted = self.present().filter(|(member, condition)| counts(member.id, condition));
-        let counted: BTreeSet<u64> = counted.map(|(member, _)| member.id.get()).collect();
-        self.voter_sets.iter().all(|set| set.intersection(&counted).count() > set.len() / 2)
+        let counted_ids: BTreeSet<u64> = self
+            .present()
+            .filter(|(member, condition)| counts(member.id, condition))
+            .map(|(member, _)| member.id.get())
+            .collect();
+        self.voter_sets.iter().all(|set| set.intersection(&counted_ids).count() > set.len() / 2)
     }
 }
 
@@ -52,7 +61,7 @@ pub(crate) fn log_end(condition: &Condition) -> Position {
 impl Node {
     /// Returns this node's condition. It does not access the disk, which may be frozen.
     pub(crate) fn condition(&self) -> Condition {
-        let link = &self.0.link;
+        let link = &self.inner.link;
         let copied = link.peers.disk_copy.is_copy();
         let knows_leader = self.knows_leader();
         let has_disk_fault = link.disk_low() || *link.disk_stalled.borrow();
@@ -67,30 +76,31 @@ impl Node {
             campaigns: !copied || link.peers.disk_copy.appended.lock().is_some(),
             knows_leader,
             serves: knows_leader && !is_impaired,
-            frozen: self.0.freezer.is_frozen(),
-            unsealed: self.0.unsealed.load(Ordering::Relaxed),
+            frozen: self.inner.freezer.is_frozen(),
+            unsealed: self.inner.unsealed.load(Ordering::Relaxed),
         }
     }
 
-    /// Asks all voters for their condition. This node's own is read first, so it contains no entry
-    /// that another voter has appended after its response.
+    /// Asks all voters for their condition. This node reads its own condition first. Otherwise its
+    /// log could contain an entry that another voter appended after responding, and would wrongly
+    /// look newer than that voter's log.
     pub(crate) async fn survey(&self) -> Survey {
         let own_condition = &self.condition();
-        let stored = self.0.link.raft.current_metrics().membership_config.clone();
-        let members = stored.voter_ids().filter_map(|id| stored.get_node(&id).cloned());
-        let members: Vec<Member> = members.collect();
+        let config = self.inner.link.raft.current_metrics().membership_config.clone();
+        let members: Vec<Member> =
+            config.voter_ids().filter_map(|id| config.get_node(&id).cloned()).collect();
 
         let calls = members.into_iter().map(|member| async move {
-            let condition = if member.id == self.0.identity.id {
+            let condition = if member.id == self.inner.identity.id {
                 Some(own_condition.clone())
             } else {
                 self.survey_member(&member, pb::SurveyRequest::default()).await
             };
-            (member.id, (member, condition))
+            (member.id, Voter { member, condition })
         });
         let voters = futures::future::join_all(calls).await.into_iter().collect();
 
-        Survey { voter_sets: stored.membership().get_joint_config().clone(), voters }
+        Survey { voter_sets: config.membership().get_joint_config().clone(), voters }
     }
 
     /// Returns the condition of one member, or `None` if the member does not report it in time. The
@@ -100,8 +110,9 @@ impl Node {
         member: &Member,
         request: pb::SurveyRequest,
     ) -> Option<Condition> {
-        let mut client = self.0.link.peers.client(member, ConnectionClass::Control).ok()?;
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.survey(request)).await;
-        Some(response.ok()?.ok()?.into_inner())
+        let mut client = self.inner.link.peers.client(member, ConnectionClass::Control).ok()?;
+        let response =
+            tokio::time::timeout(RESPONSE_TIMEOUT, client.survey(request)).await.ok()?.ok()?;
+        Some(response.into_inner())
     }
 }

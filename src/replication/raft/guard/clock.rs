@@ -11,22 +11,22 @@ use crate::raft::node::Node;
 
 /// Interval between checks of the clock.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum elapsed time that is not in the log, in milliseconds. It is lost if all servers stop, so
-/// it must be well below the tolerated skew.
+/// Maximum elapsed time that is not yet recorded in the log, in milliseconds. Unrecorded time is
+/// lost if all servers stop, so this limit must be well below the tolerated clock skew.
 const MAX_UNLOGGED_MS: u64 = 300_000;
 
 /// Checks the clock until the node stops.
 pub(super) async fn watch(node: Node) {
-    let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
+    let mut tick = Ticker::new(node.inner.started, POLL_INTERVAL);
     while !node.is_stopping() {
         tick.tick().await;
 
-        let link = &node.0.link;
-        let applied = node.0.applied.meta();
+        let link = &node.inner.link;
+        let applied = node.inner.applied.meta();
         let mut current = applied.clone();
         let has_changed = current.advance_clock(link.time.reading(applied.elapsed_ms()));
 
-        match fault(&node, current.clock_status()) {
+        match describe_fault(&node, current.clock_status()) {
             Some(detail) => node.faults().report(FaultKind::Clock, detail),
             None => node.faults().clear(FaultKind::Clock),
         }
@@ -40,29 +40,30 @@ pub(super) async fn watch(node: Node) {
     }
 }
 
-/// Proposes a command whose only effect is that the leader's clocks reach the state.
+/// Proposes an empty command, whose only effect is to record the leader's clock readings in the
+/// replicated state.
 async fn log_clock(node: &Node) {
     let command = Command {
         salt: Default::default(),
         address: None,
-        actor: Actor::Node(node.0.identity.id),
+        actor: Actor::Node(node.inner.identity.id),
         certificate: None,
         claims: Default::default(),
         request_id: RequestId::new(holdfast_core::runtime::random_uuid()),
-        time: node.0.link.time.now(),
+        time: node.inner.link.time.now(),
         body: CommandBody::Refusals(Vec::new()),
     };
 
     // The next check repeats a failed proposal, and other monitors report its cause.
-    if let Err(error) = node.0.link.propose(codec::encode_command(&command)).await {
+    if let Err(error) = node.inner.link.propose(codec::encode_command(&command)).await {
         tracing::debug!(%error, "failed to write the clock to the log");
     }
 }
 
-/// Returns the description of this node's clock fault, or `None` if the clock is trusted. The
-/// console shows the text too, so it quotes no command.
-fn fault(node: &Node, status: ClockStatus) -> Option<String> {
-    let time = &node.0.link.time;
+/// Returns the description of this node's clock fault, or `None` if the clock is trusted. The text
+/// suggests no command line, because the web console shows it too.
+fn describe_fault(node: &Node, status: ClockStatus) -> Option<String> {
+    let time = &node.inner.link.time;
     if time.clock_is_ahead() {
         return Some(
             "this server's clock is more than 10 minutes ahead of the other servers' clocks, so it \
@@ -76,24 +77,25 @@ fn fault(node: &Node, status: ClockStatus) -> Option<String> {
             "the clock is {} ahead of the time that the cluster has counted: correct the time \
              source; if the clock is right, because all servers were stopped or suspended, this \
              alarm ends within 24 hours",
-            describe(by)
+            format_duration(by)
         )),
         ClockStatus::Behind(by) => Some(format!(
             "the clock is {} behind the time that the cluster has counted: correct the time \
              source; if the clock is right, two administrators must accept it \
              (see \"Accept the clocks\" in the manual)",
-            describe(by)
+            format_duration(by)
         )),
-        ClockStatus::Trusted => time.clock_is_behind().then(|| {
+        ClockStatus::Trusted if time.clock_is_behind() => Some(
             "this server's clock is more than 10 minutes behind the other servers' clocks: \
              correct it"
-                .to_owned()
-        }),
+                .to_owned(),
+        ),
+        ClockStatus::Trusted => None,
     }
 }
 
 /// Formats a duration in the largest unit of which it has at least two, rounded to the nearest.
-fn describe(duration: Duration) -> String {
+fn format_duration(duration: Duration) -> String {
     match duration.as_secs().saturating_add(30) / 60 {
         minutes @ 0..120 => format!("{minutes} minutes"),
         minutes @ 120..2880 => format!("{} hours", (minutes + 30) / 60),

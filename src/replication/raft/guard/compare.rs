@@ -29,10 +29,13 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the lowest index for which both lists have a digest and the digests differ.
 fn first_difference(own: &[IndexedDigest], theirs: &[IndexedDigest]) -> Option<u64> {
-    let differs = |(index, digest): &&IndexedDigest| {
-        own.iter().any(|(own_index, own_digest)| own_index == index && own_digest != digest)
-    };
-    theirs.iter().filter(differs).map(|(index, _)| *index).min()
+    theirs
+        .iter()
+        .filter(|other| {
+            own.iter().any(|own| own.index == other.index && own.digest != other.digest)
+        })
+        .map(|other| other.index)
+        .min()
 }
 
 /// Builds this node's response to a comparison request: its state digests, clock reading and
@@ -44,19 +47,25 @@ pub(crate) fn encode_response(
 ) -> pb::CompareResponse {
     let states = states
         .into_iter()
-        .map(|(index, digest)| pb::StateDigest { index, digest: Bytes::copy_from_slice(&digest) });
-    pb::CompareResponse {
-        now_ms: now.as_millis(),
-        states: states.collect(),
-        snapshot_turn: turn.into(),
-    }
+        .map(|state| pb::StateDigest {
+            index: state.index,
+            digest: Bytes::copy_from_slice(&state.digest),
+        })
+        .collect();
+    pb::CompareResponse { now_ms: now.as_millis(), states, snapshot_turn: turn.into() }
 }
 
 /// Returns the state digests in a comparison response. They are comparable even across different
 /// binaries, because the same entries produce the same bytes.
 pub(crate) fn decode_digests(response: &pb::CompareResponse) -> Vec<IndexedDigest> {
-    let states = response.states.iter();
-    states.filter_map(|state| Some((state.index, state.digest.as_ref().try_into().ok()?))).collect()
+    response
+        .states
+        .iter()
+        .filter_map(|state| {
+            let digest = state.digest.as_ref().try_into().ok()?;
+            Some(IndexedDigest { index: state.index, digest })
+        })
+        .collect()
 }
 
 async fn query_member(peers: &Peers, member: &Member) -> Option<pb::CompareResponse> {
@@ -65,10 +74,10 @@ async fn query_member(peers: &Peers, member: &Member) -> Option<pb::CompareRespo
 
     // Other monitors deal with an unresponsive node. Here it is simply asked again in the next
     // round.
-    let sent = Instant::now();
+    let sent_at = Instant::now();
     let timeout = peers.round_trips.extend(COMPARE_TIMEOUT);
     let response = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
-    peers.round_trips.record(member.id, sent.elapsed());
+    peers.round_trips.record(member.id, sent_at.elapsed());
 
     Some(response.into_inner())
 }
@@ -76,26 +85,24 @@ async fn query_member(peers: &Peers, member: &Member) -> Option<pb::CompareRespo
 /// Sends a comparison request to every other member. Returns the responses that arrived.
 pub(crate) async fn query_other_members(node: &Node) -> Vec<(NodeId, pb::CompareResponse)> {
     let members: Vec<Member> = {
-        let metrics = node.0.link.raft.current_metrics();
+        let metrics = node.inner.link.raft.current_metrics();
         metrics.membership_config.nodes().map(|(_, member)| member.clone()).collect()
     };
-    node.0.link.peers.round_trips.retain(|id| members.iter().any(|member| member.id == id));
+    node.inner.link.peers.round_trips.retain(|id| members.iter().any(|member| member.id == id));
 
-    let own_id = node.0.identity.id;
-    let others = members.iter().filter(|member| member.id != own_id);
-    let calls = others.map(|member| async {
-        query_member(&node.0.link.peers, member).await.map(|answer| (member.id, answer))
+    let own_id = node.inner.identity.id;
+    let calls = members.iter().filter(|member| member.id != own_id).map(|member| async {
+        query_member(&node.inner.link.peers, member).await.map(|answer| (member.id, answer))
     });
 
-    let answers = futures::future::join_all(calls).await;
-    answers.into_iter().flatten().collect()
+    futures::future::join_all(calls).await.into_iter().flatten().collect()
 }
 
 /// Periodically compares this node's state digests and clock with those of all other members, and
 /// also when a proposal finds that the clock has jumped. Runs until the node stops.
 pub(crate) async fn watch(node: Node) {
-    let mut tick = Ticker::new(node.0.started, COMPARE_INTERVAL);
-    let time = &node.0.link.time;
+    let mut tick = Ticker::new(node.inner.started, COMPARE_INTERVAL);
+    let time = &node.inner.link.time;
 
     while !node.is_stopping() {
         tokio::select! {
@@ -105,23 +112,23 @@ pub(crate) async fn watch(node: Node) {
         }
 
         let answers = query_other_members(&node).await;
-        let states = node.0.applied.digests();
+        let states = node.inner.applied.digests();
         for (id, answer) in &answers {
             if let Some(index) = first_difference(&states, &decode_digests(answer)) {
                 report_divergence(&node, *id, index);
             }
         }
 
-        // A learner counts only if it answers, because a new learner answers only once it has
-        // caught up.
+        // Count the members for the majority of clocks: all voters, but only the learners that have
+        // answered. A new learner does not answer until it has caught up.
         let mut members: BTreeSet<u64> =
-            node.0.link.raft.current_metrics().membership_config.voter_ids().collect();
+            node.inner.link.raft.current_metrics().membership_config.voter_ids().collect();
         members.extend(answers.iter().map(|(id, _)| id.get()));
-        members.insert(node.0.identity.id.get());
+        members.insert(node.inner.identity.id.get());
 
         let clocks: Vec<_> =
             answers.iter().map(|(_, answer)| Timestamp::from_millis(answer.now_ms)).collect();
-        time.compare(&clocks, members.len(), node.0.applied.meta().accepted_time());
+        time.compare(&clocks, members.len(), node.inner.applied.meta().accepted_time());
 
         if time.clock_is_ahead() || time.clock_is_behind() {
             tick.reset_after(RECHECK_INTERVAL);
@@ -132,7 +139,7 @@ pub(crate) async fn watch(node: Node) {
 /// Records and logs that this node's state differs from another member's. The divergence stays set
 /// until the node restarts, because further entries do not repair it.
 fn report_divergence(node: &Node, other: NodeId, index: u64) {
-    let mut divergence = node.0.divergence.lock();
+    let mut divergence = node.inner.divergence.lock();
     if divergence.is_none() {
         tracing::error!(
             node = other.get(),
@@ -149,7 +156,7 @@ mod tests {
     use super::*;
 
     const fn at(index: u64, fill: u8) -> IndexedDigest {
-        (index, [fill; 32])
+        IndexedDigest { index, digest: [fill; 32] }
     }
 
     #[test]

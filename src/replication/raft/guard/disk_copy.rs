@@ -1,7 +1,7 @@
 //! Handles a node that was started from a disk copy, or that was killed while frozen for one.
 //!
-//! Such a node counts for no quorum until a leader has brought it up to date. If there can be no
-//! leader without it, the cluster needs a rollback (`disk_copy/rollback.rs`).
+//! The node does not count towards any quorum until a leader has brought it up to date. If no
+//! leader can be elected without the node, the cluster needs a rollback (`disk_copy/rollback.rs`).
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use crate::raft::node::Node;
 
 /// Interval at which a copy checks whether it has caught up, and surveys the other voters.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Time for which a copy that knows no other voter waits for a leader. The cluster may have grown
-/// since the copy was taken.
+/// Time for which a copy that knows no other voter waits before it rolls back. The cluster may have
+/// grown since the copy was taken, and its leader needs time to contact the copy.
 const SOLE_VOTER_DELAY: Duration = Duration::from_secs(10);
 
 /// Makes a node that was started from a disk copy an ordinary member again, once that is safe. Runs
 /// until then, or until the node stops.
 pub(super) async fn watch(node: Node) {
-    let state = &node.0.link.peers.disk_copy;
+    let state = &node.inner.link.peers.disk_copy;
     if !state.is_copy() {
         return;
     }
@@ -37,10 +37,15 @@ pub(super) async fn watch(node: Node) {
         () = catch_up(&node) => {}
     }
 
-    // The marker is removed first, because a new freeze may write it as soon as this is no copy.
+    // Remove the marker before `set_copy(false)`. After that call a new freeze may write its own
+    // marker, which must not be removed.
     let owner = node.clone();
-    let removed = holdfast_core::runtime::blocking(move || owner.0.data_dir.clear_frozen_marker());
-    if let Err(error) = removed.await.map_err(std::io::Error::other).flatten() {
+    let removal =
+        holdfast_core::runtime::blocking(move || owner.inner.data_dir.clear_frozen_marker())
+            .await
+            .map_err(std::io::Error::other)
+            .flatten();
+    if let Err(error) = removal {
         tracing::warn!(
             %error,
             event = "raft.freeze_marker_removal_failed",
@@ -49,7 +54,7 @@ pub(super) async fn watch(node: Node) {
     }
 
     state.set_copy(false);
-    node.0.link.raft.set_voting(true);
+    node.inner.link.raft.set_voting(true);
     tracing::info!("a leader has brought this server up to date: it votes again");
 }
 
@@ -66,19 +71,22 @@ async fn watch_voters(node: &Node) {
     let fault = node.faults().reporter(FaultKind::DiskCopiesWaiting);
     while !node.is_stopping() {
         let survey = node.survey().await;
-        let has_newest = survey.newest().is_some_and(|(newest, _)| newest.id == node.0.identity.id);
-        let is_early = survey.voters.len() == 1 && node.0.started.elapsed() < SOLE_VOTER_DELAY;
+        let has_newest =
+            survey.newest().is_some_and(|(newest, _)| newest.id == node.inner.identity.id);
+        let is_early = survey.voters.len() == 1 && node.inner.started.elapsed() < SOLE_VOTER_DELAY;
+        let confirmed = false;
 
         if !survey.is_blocked_by_copies() {
             fault.clear();
         } else if !survey.has_only_copies() {
-            // The first connections to the other servers may still be opening.
-            if node.0.started.elapsed() > RESPONSE_TIMEOUT {
+            // Delay the fault after the start, because the first connections to the other servers
+            // may still be opening.
+            if node.inner.started.elapsed() > RESPONSE_TIMEOUT {
                 fault.report(&survey);
             }
         } else if !has_newest || is_early {
             fault.clear();
-        } else if let Err(error) = node.clone().roll_back(false).await {
+        } else if let Err(error) = node.clone().roll_back(confirmed).await {
             let reason = error.into_reason();
             fault.report(format_args!("{survey}; continuing from the newest log failed: {reason}"));
         }

@@ -1,9 +1,9 @@
 //! Transfers leadership away from a leader whose disk has stalled, for example while a virtual
 //! machine's file systems are frozen for a snapshot.
 //!
-//! The followers still receive its heartbeats, and entries are committed without its disk. However,
-//! a leader responds to a client only after it has applied the entry, and applying waits for its
-//! own disk (I2).
+//! Raft does not replace this leader by itself: the followers still receive its heartbeats, and
+//! they commit entries without its disk. But clients get no responses, because a leader responds
+//! only after it has applied an entry, and applying waits for its own disk (I2).
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ impl DiskStallDetector {
 
 /// Monitors the WAL's disk while this node is the leader. Runs until the node stops.
 pub(super) async fn watch(node: Node) {
-    let mut metrics = node.0.link.raft.watch_leadership();
+    let mut metrics = node.inner.link.raft.watch_leadership();
     while !node.is_stopping() {
         if metrics.current_and_mark_seen().state.is_leader() {
             monitor_while_leader(&node).await;
@@ -51,8 +51,8 @@ pub(super) async fn watch(node: Node) {
 }
 
 async fn monitor_while_leader(node: &Node) {
-    let link = &node.0.link;
-    let begun = Instant::now();
+    let link = &node.inner.link;
+    let leader_since = Instant::now();
     let mut detector = DiskStallDetector::default();
     let mut metrics = link.raft.watch_metrics();
     let mut previous_committed = None;
@@ -60,15 +60,18 @@ async fn monitor_while_leader(node: &Node) {
     while metrics.current_and_mark_seen().state.is_leader() && !node.is_stopping() {
         let committed = link.raft.current_metrics().local_committed.map(|id| id.index);
         let durable = link.wal.durable_index();
-        if detector.is_stalled(durable, committed) && begun.elapsed() >= MIN_TENURE {
+        if detector.is_stalled(durable, committed) && leader_since.elapsed() >= MIN_TENURE {
             step_down(node, durable).await;
             detector = DiskStallDetector::default();
         }
 
-        // An idle leader does not wake up to poll.
-        if std::mem::replace(&mut previous_committed, committed) != committed || durable < committed
-        {
-            tokio::time::sleep(node.0.options.times.election_max / (MAX_STALLED_POLLS + 1)).await;
+        // Poll only while there is write activity. An idle leader waits for a change of the metrics
+        // instead, which saves wake-ups.
+        let has_new_commits = committed != previous_committed;
+        previous_committed = committed;
+        if has_new_commits || durable < committed {
+            tokio::time::sleep(node.inner.options.times.election_max / (MAX_STALLED_POLLS + 1))
+                .await;
         } else if metrics.changed().await.is_err() {
             return;
         }
@@ -79,7 +82,7 @@ async fn monitor_while_leader(node: &Node) {
 /// past `durable`. Does not wait for the new leader, because Raft reports nothing until the new
 /// term has been written to the stalled disk.
 async fn step_down(node: &Node, durable: Option<u64>) {
-    let link = &node.0.link;
+    let link = &node.inner.link;
     let Ok(to) = link.transfer_target(None) else { return };
 
     tracing::error!(
@@ -97,12 +100,13 @@ async fn step_down(node: &Node, durable: Option<u64>) {
         return;
     }
 
-    let begun = Instant::now();
-    let mut written = link.wal.subscribe_durable();
+    let stalled_since = Instant::now();
+    let mut durable_index = link.wal.subscribe_durable();
     link.disk_stalled.send_replace(true);
-    // If the WAL fails instead, the node stops.
-    if written.wait_for(|index| *index != durable).await.is_ok() {
-        tracing::info!(seconds = begun.elapsed().as_secs(), "the log's disk answers again");
+    // The wait ends with an error if the WAL fails. That needs no handling here, because the node
+    // then stops.
+    if durable_index.wait_for(|index| *index != durable).await.is_ok() {
+        tracing::info!(seconds = stalled_since.elapsed().as_secs(), "the log's disk answers again");
     }
     link.disk_stalled.send_replace(false);
 }

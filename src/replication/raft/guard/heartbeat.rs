@@ -9,8 +9,8 @@ use super::ticker::next_aligned;
 use crate::raft::api::RaftTimeouts;
 use crate::raft::node::Node;
 
-/// Maximum interval between heartbeats. A follower's quorum age reaches twice this value, and at
-/// one second the follower is no longer ready.
+/// Maximum interval between heartbeats. The quorum age that a follower sees can reach twice this
+/// value, and must stay below one second for the follower to count as ready.
 pub(super) const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns the heartbeat interval. It leaves enough time for each heartbeat to arrive before a
@@ -23,8 +23,8 @@ fn period(times: &RaftTimeouts, is_idle: bool) -> Duration {
 /// Sends heartbeats while this node is the leader. Runs until Raft stops, because a draining leader
 /// must still send heartbeats.
 pub(super) async fn watch(node: Node) {
-    let raft = &node.0.link.raft;
-    let times = &node.0.options.times;
+    let raft = &node.inner.link.raft;
+    let times = &node.inner.options.times;
     let mut leadership = raft.watch_leadership();
     let mut committed = None;
 
@@ -39,13 +39,14 @@ pub(super) async fn watch(node: Node) {
             return;
         }
 
+        // The leader is idle if its whole log was already committed at the previous heartbeat.
         let is_idle = {
             let metrics = raft.current_metrics();
-            let previous_committed =
-                std::mem::replace(&mut committed, metrics.local_committed.map(|id| id.index));
+            let previous_committed = committed;
+            committed = metrics.local_committed.map(|id| id.index);
             previous_committed == metrics.last_log_index
         };
-        let next = next_aligned(node.0.started, period(times, is_idle), Instant::now());
+        let next = next_aligned(node.inner.started, period(times, is_idle), Instant::now());
         if let Ok(Err(_)) = timeout_at(next, leadership.changed()).await {
             return;
         }

@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Transfers leadership if the disk is full or the clock is badly skewed, and fails the node if the
 /// WAL can no longer be written.
 pub(super) async fn watch(node: Node) {
-    let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
+    let mut tick = Ticker::new(node.inner.started, POLL_INTERVAL);
     let mut stays_leader = false;
 
     loop {
@@ -24,16 +24,22 @@ pub(super) async fn watch(node: Node) {
             return;
         }
 
-        if let Some(error) = node.0.link.wal.failure() {
+        if let Some(error) = node.inner.link.wal.failure() {
             node.fail(&error.to_string());
             return;
         }
 
-        let leads = node.0.link.leader().is_some_and(|leader| leader.id == node.0.identity.id);
-        let full = node.0.link.disk_low();
-        let time = &node.0.link.time;
-        let unfit = full || time.clock_is_ahead() || time.clock_is_behind();
-        stays_leader = leads && unfit && !step_down(&node, full, stays_leader).await;
+        let leads =
+            node.inner.link.leader().is_some_and(|leader| leader.id == node.inner.identity.id);
+        let is_disk_low = node.inner.link.disk_low();
+        let time = &node.inner.link.time;
+        let is_unfit = is_disk_low || time.clock_is_ahead() || time.clock_is_behind();
+        if leads && is_unfit {
+            let has_stepped_down = step_down(&node, is_disk_low, stays_leader).await;
+            stays_leader = !has_stepped_down;
+        } else {
+            stays_leader = false;
+        }
     }
 }
 
@@ -41,9 +47,9 @@ pub(super) async fn watch(node: Node) {
 /// voter and this node must remain the leader. `already_logged` suppresses the warning about that
 /// case.
 async fn step_down(node: &Node, full: bool, already_logged: bool) -> bool {
-    let Some(to) =
-        best_voter_with_disk_space(&node.statuses(true).await.members, node.0.identity.id)
-    else {
+    let query_all = true;
+    let view = node.statuses(query_all).await;
+    let Some(to) = best_voter_with_disk_space(&view.members, node.inner.identity.id) else {
         if !already_logged {
             tracing::warn!(
                 full,
@@ -60,7 +66,7 @@ async fn step_down(node: &Node, full: bool, already_logged: bool) -> bool {
         event = "raft.leader_unfit",
         "this node can't take writes; transferring leadership"
     );
-    if let Err(error) = node.0.link.change_here(Change::Transfer(Some(to))).await {
+    if let Err(error) = node.inner.link.change_here(Change::Transfer(Some(to))).await {
         tracing::warn!(
             %error,
             event = "raft.unfit_leader_transfer_failed",
@@ -73,9 +79,11 @@ async fn step_down(node: &Node, full: bool, already_logged: bool) -> bool {
 
 /// Returns the most up-to-date voter, other than `own_id`, that is not low on disk space.
 fn best_voter_with_disk_space(members: &[MemberStatus], own_id: NodeId) -> Option<NodeId> {
-    let voters = members.iter().filter(|status| status.voter && status.member.id != own_id);
-    let reports =
-        voters.filter_map(|status| Some((status.member.id, status.report.as_ref().ok()?)));
-    let fit = reports.filter(|(_, report)| !report.disk_low);
-    fit.max_by_key(|(_, report)| report.last_log_index).map(|(id, _)| id)
+    members
+        .iter()
+        .filter(|status| status.voter && status.member.id != own_id)
+        .filter_map(|status| Some((status.member.id, status.report.as_ref().ok()?)))
+        .filter(|(_, report)| !report.disk_low)
+        .max_by_key(|(_, report)| report.last_log_index)
+        .map(|(id, _)| id)
 }

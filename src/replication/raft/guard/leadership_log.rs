@@ -20,12 +20,19 @@ const POLL_INTERVAL: Duration = super::heartbeat::MAX_HEARTBEAT_INTERVAL;
 /// A member that has not responded to the leader for this long is reported as unresponsive.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A leader and the term in which it leads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Leader {
+    id: NodeId,
+    term: u64,
+}
+
 /// The leadership state observed in one poll.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct LeadershipSample {
     /// The leader that a quorum has recently acknowledged, and its term; `None` if there is no such
     /// leader.
-    leader: Option<(NodeId, u64)>,
+    leader: Option<Leader>,
     /// The unresponsive members. Only the leader knows them.
     unresponsive: BTreeSet<u64>,
 }
@@ -33,7 +40,7 @@ struct LeadershipSample {
 /// A change of the leader, or of a member's responsiveness, between two polls.
 #[derive(Debug, PartialEq, Eq)]
 enum Change {
-    NewLeader(NodeId, u64),
+    NewLeader(Leader),
     NoLeader,
     MemberUnresponsive(u64),
     MemberResponsive(u64),
@@ -41,8 +48,8 @@ enum Change {
 
 /// Logs changes of the leader and of the members' responsiveness. Runs until the node stops.
 pub(crate) async fn watch(node: Node) {
-    let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
-    let mut logged = LeadershipSample::default();
+    let mut tick = Ticker::new(node.inner.started, POLL_INTERVAL);
+    let mut last_logged = LeadershipSample::default();
     // When this node became the leader. Members had no opportunity to respond to it before then.
     let mut led_since = None;
 
@@ -52,14 +59,14 @@ pub(crate) async fn watch(node: Node) {
             return;
         }
 
-        // During a disk stall, this node's information about the other nodes is as old as its last
-        // write.
-        if *node.0.link.disk_stalled.borrow() {
+        // Skip the sample during a disk stall, because this node's information about the other
+        // nodes has not been updated since its last write.
+        if *node.inner.link.disk_stalled.borrow() {
             continue;
         }
 
         let mut sample = take_sample(&node);
-        let leads = sample.leader.is_some_and(|(leader, _)| leader == node.0.identity.id);
+        let leads = sample.leader.is_some_and(|leader| leader.id == node.inner.identity.id);
         led_since = if leads { led_since.or(Some(now)) } else { None };
         let is_settled_leader = led_since.is_some_and(|since| {
             now.duration_since(since) >= node.extend_for_distance(UNRESPONSIVE_TIMEOUT)
@@ -68,68 +75,66 @@ pub(crate) async fn watch(node: Node) {
             sample.unresponsive.clear();
         }
 
-        // A member that was removed has not answered again.
-        let membership = node.0.link.raft.current_metrics().membership_config.clone();
-        logged.unresponsive.retain(|id| membership.nodes().any(|(member, _)| member == id));
+        // Forget removed members, so that a removal is not logged as "a member answers again".
+        let membership = node.inner.link.raft.current_metrics().membership_config.clone();
+        last_logged.unresponsive.retain(|id| membership.nodes().any(|(member, _)| member == id));
         sample.unresponsive.retain(|id| membership.nodes().any(|(member, _)| member == id));
 
-        for change in changes(&logged, &sample, leads) {
-            log(&change, node.0.identity.id);
+        for change in find_changes(&last_logged, &sample, leads) {
+            log_change(&change, node.inner.identity.id);
         }
-        logged = sample;
+        last_logged = sample;
     }
 }
 
 fn take_sample(node: &Node) -> LeadershipSample {
-    let metrics = node.0.link.raft.current_metrics();
-    let leader = node.known_leader(&metrics).map(|leader| (leader, metrics.current_term));
+    let metrics = node.inner.link.raft.current_metrics();
+    let leader = node.known_leader(&metrics).map(|id| Leader { id, term: metrics.current_term });
 
     let answering: BTreeSet<u64> = last_response_ages(&metrics)
         .filter(|(_, age)| *age < node.extend_for_distance(UNRESPONSIVE_TIMEOUT))
         .map(|(id, _)| id)
         .collect();
-    let members = metrics.membership_config.nodes().map(|(id, _)| *id);
-    let unresponsive = members.filter(|id| *id != metrics.id && !answering.contains(id)).collect();
+    let unresponsive = metrics
+        .membership_config
+        .nodes()
+        .map(|(id, _)| *id)
+        .filter(|id| *id != metrics.id && !answering.contains(id))
+        .collect();
 
     LeadershipSample { leader, unresponsive }
 }
 
 /// Returns the changes between two polls. Only the leader reports whether members respond, so a
 /// node that loses leadership reports nothing about them.
-fn changes(logged: &LeadershipSample, sample: &LeadershipSample, leads: bool) -> Vec<Change> {
+fn find_changes(logged: &LeadershipSample, sample: &LeadershipSample, leads: bool) -> Vec<Change> {
     let mut events = Vec::new();
     if logged.leader != sample.leader {
         events.push(match sample.leader {
-            Some((leader, term)) => Change::NewLeader(leader, term),
+            Some(leader) => Change::NewLeader(leader),
             None => Change::NoLeader,
         });
     }
 
-    events.extend(
-        sample
-            .unresponsive
-            .difference(&logged.unresponsive)
-            .map(|id| Change::MemberUnresponsive(*id)),
-    );
+    for id in sample.unresponsive.difference(&logged.unresponsive) {
+        events.push(Change::MemberUnresponsive(*id));
+    }
     if leads {
-        events.extend(
-            logged
-                .unresponsive
-                .difference(&sample.unresponsive)
-                .map(|id| Change::MemberResponsive(*id)),
-        );
+        for id in logged.unresponsive.difference(&sample.unresponsive) {
+            events.push(Change::MemberResponsive(*id));
+        }
     }
 
     events
 }
 
-fn log(change: &Change, own_id: NodeId) {
+fn log_change(change: &Change, own_id: NodeId) {
     match change {
-        Change::NewLeader(leader, term) if *leader == own_id => {
+        Change::NewLeader(Leader { id, term }) if *id == own_id => {
             tracing::info!(term, "this node is the leader");
         }
-        Change::NewLeader(leader, term) => {
-            tracing::info!(leader = leader.get(), term, "another node is the leader");
+        Change::NewLeader(Leader { id, term }) => {
+            tracing::info!(leader = id.get(), term, "another node is the leader");
         }
         Change::NoLeader => {
             tracing::warn!(event = "raft.no_leader", "no leader with a majority is known")
@@ -146,7 +151,7 @@ mod tests {
     use super::*;
 
     fn seen(leader: Option<(u64, u64)>, unresponsive: &[u64]) -> LeadershipSample {
-        let leader = leader.map(|(id, term)| (NodeId::new(id), term));
+        let leader = leader.map(|(id, term)| Leader { id: NodeId::new(id), term });
         LeadershipSample { leader, unresponsive: unresponsive.iter().copied().collect() }
     }
 
@@ -154,21 +159,23 @@ mod tests {
     fn each_change_is_reported_exactly_once() {
         let none = seen(None, &[]);
         let leads = seen(Some((1, 2)), &[]);
-        assert_eq!(changes(&none, &leads, true), [Change::NewLeader(NodeId::new(1), 2)]);
-        assert_eq!(changes(&leads, &leads, true), []);
+        let leader = Leader { id: NodeId::new(1), term: 2 };
+        assert_eq!(find_changes(&none, &leads, true), [Change::NewLeader(leader)]);
+        assert_eq!(find_changes(&leads, &leads, true), []);
 
         let unresponsive = seen(Some((1, 2)), &[3]);
-        assert_eq!(changes(&leads, &unresponsive, true), [Change::MemberUnresponsive(3)]);
-        assert_eq!(changes(&unresponsive, &unresponsive, true), []);
-        assert_eq!(changes(&unresponsive, &leads, true), [Change::MemberResponsive(3)]);
+        assert_eq!(find_changes(&leads, &unresponsive, true), [Change::MemberUnresponsive(3)]);
+        assert_eq!(find_changes(&unresponsive, &unresponsive, true), []);
+        assert_eq!(find_changes(&unresponsive, &leads, true), [Change::MemberResponsive(3)]);
     }
 
     #[test]
     fn losing_leadership_does_not_report_unresponsive_members_as_back() {
         let unresponsive = seen(Some((1, 2)), &[3]);
-        assert_eq!(changes(&unresponsive, &seen(None, &[]), false), [Change::NoLeader]);
+        assert_eq!(find_changes(&unresponsive, &seen(None, &[]), false), [Change::NoLeader]);
 
         let other = seen(Some((2, 3)), &[]);
-        assert_eq!(changes(&unresponsive, &other, false), [Change::NewLeader(NodeId::new(2), 3)]);
+        let leader = Leader { id: NodeId::new(2), term: 3 };
+        assert_eq!(find_changes(&unresponsive, &other, false), [Change::NewLeader(leader)]);
     }
 }

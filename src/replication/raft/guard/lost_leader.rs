@@ -27,12 +27,13 @@ const PROBE_DELAYS_MS: [u64; 8] = [10, 20, 20, 50, 100, 200, 400, 800];
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Delay between the voters' elections on a local network, so that they do not split the vote.
 const ELECTION_STAGGER_DELAY: Duration = Duration::from_millis(40);
-/// Time that the first voter waits for a running election to finish. Each later voter waits that
-/// much longer.
+/// Time that the first voter waits for a running election to finish. The second voter waits twice
+/// as long, and so on.
 const RUNNING_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the vote is read during a failover.
 const VOTE_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum delay of a dead leader's last messages. Later contact shows that the leader is alive.
+/// Maximum time for which messages from a dead leader can still arrive. Any later contact shows
+/// that the leader is alive.
 const MAX_LAST_MESSAGE_DELAY: Duration = Duration::from_secs(1);
 
 /// The times of this node's pre-votes, counted from the detection of the leader's death.
@@ -76,10 +77,12 @@ impl ElectionSchedule {
 
     /// Returns the next step, given this node's current vote.
     ///
-    /// Only following a new leader finishes the schedule. A winner can still be deposed by a late
-    /// candidate with a higher term and a shorter log, and may then be the only electable node.
-    fn step(&mut self, vote: Vote, now: Duration) -> ElectionStep {
-        // The backoff lets an election finish however slow the disks are.
+    /// The schedule finishes only when this node follows another leader, and not when it wins. A
+    /// late candidate with a higher term and a shorter log can still depose the winner. The deposed
+    /// node may then be the only one that can be elected, so it must campaign again.
+    fn next_step(&mut self, vote: Vote, now: Duration) -> ElectionStep {
+        // The wait between pre-votes grows with the elapsed time, so that an election can finish
+        // even on very slow disks.
         let backoff = now / 4;
         let is_own = vote.leader_id.voted_for == self.own_id;
 
@@ -88,6 +91,7 @@ impl ElectionSchedule {
                 return ElectionStep::Finish;
             }
 
+            // The vote has changed, so an election is running. Give it time to finish.
             self.vote = vote;
             self.retry_interval =
                 (RUNNING_ELECTION_TIMEOUT + self.turn) * (self.earlier_voters + 1);
@@ -103,8 +107,9 @@ impl ElectionSchedule {
     }
 }
 
-/// A guard that lives as long as a stream from the leader, and then checks whether the leader has
-/// died. Openraft drops the stream of a broken connection without reading it to its end.
+/// A guard that lives as long as a stream from the leader. When it is dropped, it checks whether
+/// the leader has died. A guard is needed because openraft drops the stream of a broken connection
+/// without reading it to its end.
 pub(crate) struct LeaderStreamGuard(Node);
 
 impl LeaderStreamGuard {
@@ -128,7 +133,9 @@ impl Drop for LeaderStreamGuard {
 /// Only one check runs at a time. If another stream ends during a check, a further check follows,
 /// because the running check may have just seen the leader alive.
 fn spawn_leader_check(node: &Node) {
-    if node.is_stopping() || node.0.pending_leader_checks.fetch_add(1, Ordering::AcqRel) > 0 {
+    // The counter is above 0 while a check is running. That task sees the increment and repeats its
+    // check.
+    if node.is_stopping() || node.inner.pending_leader_checks.fetch_add(1, Ordering::AcqRel) > 0 {
         return;
     }
 
@@ -136,10 +143,12 @@ fn spawn_leader_check(node: &Node) {
     let node = node.clone();
     runtime.spawn(async move {
         loop {
-            let pending = node.0.pending_leader_checks.load(Ordering::Acquire);
+            let pending = node.inner.pending_leader_checks.load(Ordering::Acquire);
             check_leader(&node).await;
 
-            let reset = node.0.pending_leader_checks.compare_exchange(
+            // The reset fails if another stream has ended during the check, and the check is then
+            // repeated.
+            let reset = node.inner.pending_leader_checks.compare_exchange(
                 pending,
                 0,
                 Ordering::AcqRel,
@@ -153,21 +162,22 @@ fn spawn_leader_check(node: &Node) {
 }
 
 async fn check_leader(node: &Node) {
-    let Some((leader, schedule)) = suspect(node) else { return };
+    let Some((leader, schedule)) = plan_failover(node) else { return };
 
-    let previous_ack_ms = node.0.last_quorum_ack_ms.load(Ordering::Relaxed);
+    let previous_ack_ms = node.inner.last_quorum_ack_ms.load(Ordering::Relaxed);
     let leader_seen = || {
-        node.is_stopping() || node.0.last_quorum_ack_ms.load(Ordering::Relaxed) > previous_ack_ms
+        node.is_stopping()
+            || node.inner.last_quorum_ack_ms.load(Ordering::Relaxed) > previous_ack_ms
     };
-    if is_port_closed(|| node.0.link.peers.probe(&leader), leader_seen).await {
+    if is_port_closed(|| node.inner.link.peers.probe(&leader), leader_seen).await {
         replace_leader(node, schedule).await;
     }
 }
 
 /// Returns the leader that this voter follows, and the schedule for replacing that leader.
-fn suspect(node: &Node) -> Option<(Member, ElectionSchedule)> {
-    let round_trip = node.0.link.peers.round_trips.longest();
-    let metrics = node.0.link.raft.current_metrics();
+fn plan_failover(node: &Node) -> Option<(Member, ElectionSchedule)> {
+    let round_trip = node.inner.link.peers.round_trips.longest();
+    let metrics = node.inner.link.raft.current_metrics();
     let leader = metrics.current_leader.filter(|leader| *leader != metrics.id)?;
 
     let membership = &metrics.membership_config;
@@ -192,8 +202,9 @@ where
     for pause in PROBE_DELAYS_MS {
         match tokio::time::timeout(PROBE_TIMEOUT, probe()).await {
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return true,
-            // The listener may be the last socket to close, and closing it resets the connections
-            // in its backlog.
+            // A successful connection, a timeout or a reset proves nothing yet, so probe again. The
+            // listener may be the last socket that a dying process closes, and closing it resets
+            // the connections in its backlog.
             Ok(Ok(())) | Err(_) => {}
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionReset => {}
             Ok(Err(_)) => return false,
@@ -211,7 +222,7 @@ where
 /// Starts pre-votes until this node follows a live leader, or until a lease and an election timeout
 /// have elapsed, after which the election timer is active.
 async fn replace_leader(node: &Node, mut schedule: ElectionSchedule) {
-    let raft = &node.0.link.raft;
+    let raft = &node.inner.link.raft;
     let dead_vote = schedule.vote;
     let started = Instant::now();
     tracing::info!(
@@ -219,19 +230,24 @@ async fn replace_leader(node: &Node, mut schedule: ElectionSchedule) {
         "the leader's process has ended; starting an election without waiting for its lease"
     );
 
-    let timeout = node.extend_for_distance(2 * node.0.options.times.election_max);
+    let timeout = node.extend_for_distance(2 * node.inner.options.times.election_max);
     while !node.is_stopping() && started.elapsed() < timeout {
         let vote = raft.current_metrics().vote;
         if vote == dead_vote {
+            // The difference is the time from the start of the failover to the latest contact with
+            // a quorum.
             let is_alive =
                 started.elapsed().saturating_sub(node.freshness().age) > MAX_LAST_MESSAGE_DELAY;
+            if is_alive {
+                return;
+            }
             // A message that the leader sent before it died may have renewed the lease.
-            if is_alive || raft.end_lease(dead_vote).await.is_err() {
+            if raft.end_lease(dead_vote).await.is_err() {
                 return;
             }
         }
 
-        match schedule.step(vote, started.elapsed()) {
+        match schedule.next_step(vote, started.elapsed()) {
             ElectionStep::Wait => tokio::time::sleep(VOTE_POLL_INTERVAL).await,
             ElectionStep::PreVote => {
                 let Ok(()) = raft.start_election().await else { return };
@@ -265,7 +281,11 @@ mod tests {
             (3_100, vote(3, 3, false), ElectionStep::PreVote),
             (3_200, vote(4, 3, true), ElectionStep::Finish),
         ] {
-            assert_eq!(schedule.step(current, Duration::from_millis(ms)), expected, "at {ms} ms");
+            assert_eq!(
+                schedule.next_step(current, Duration::from_millis(ms)),
+                expected,
+                "at {ms} ms"
+            );
         }
     }
 
@@ -274,7 +294,9 @@ mod tests {
         let dead = vote(1, 1, true);
         let mut schedule = ElectionSchedule::new(3, dead, 1, 2, Duration::from_millis(80));
         let times: Vec<u64> = (0..20_000)
-            .filter(|ms| schedule.step(dead, Duration::from_millis(*ms)) == ElectionStep::PreVote)
+            .filter(|ms| {
+                schedule.next_step(dead, Duration::from_millis(*ms)) == ElectionStep::PreVote
+            })
             .collect();
 
         assert_eq!(times[..3], [200, 600, 1_000]);

@@ -23,17 +23,24 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 /// Timeout for the leader to verify and record the new address.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// A node's refusal to record this node's address.
+struct AddressRefusal {
+    /// The node that refused.
+    node: NodeId,
+    reason: String,
+}
+
 /// Keeps the address file up to date, and announces this node's address if it has changed. Runs
 /// until the node stops.
 pub(crate) async fn watch(node: Node) {
-    let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
+    let mut tick = Ticker::new(node.inner.started, POLL_INTERVAL);
     let own_member = Member {
-        id: node.0.identity.id,
-        peer_address: node.0.options.peer_address.clone(),
-        client_address: node.0.options.client_address.clone(),
-        incarnation: node.0.identity.incarnation,
+        id: node.inner.identity.id,
+        peer_address: node.inner.options.peer_address.clone(),
+        client_address: node.inner.options.client_address.clone(),
+        incarnation: node.inner.identity.incarnation,
     };
-    let rejections = &node.0.link.peers.rejections;
+    let rejections = &node.inner.link.peers.rejections;
 
     // Whether a check has found no duplicate of this node at its recorded address.
     let mut is_unique = false;
@@ -48,12 +55,13 @@ pub(crate) async fn watch(node: Node) {
 
         persist_addresses(&node).await;
         let members = committed_members(&node);
-        let is_this_node = |member: &&Member| {
+        let Some(recorded) = members.iter().find(|member| {
             member.id == own_member.id && member.incarnation == own_member.incarnation
+        }) else {
+            continue;
         };
-        let Some(recorded) = members.iter().find(is_this_node) else { continue };
 
-        let knows_leader = node.known_leader(&node.0.link.raft.current_metrics()).is_some();
+        let knows_leader = node.known_leader(&node.inner.link.raft.current_metrics()).is_some();
         let is_recorded = *recorded == own_member;
         if now < next_attempt || (knows_leader && is_recorded && is_unique) {
             continue;
@@ -74,28 +82,32 @@ pub(crate) async fn watch(node: Node) {
             continue;
         }
 
-        // A node that knows no leader may have been replaced by another server. The leader reports
-        // that in its response.
-        match announce(&node, &own_member, &members).await {
+        // Announce the address even if it is already recorded, as long as no leader is known. This
+        // node may have been replaced by another server, and learns that from the leader's
+        // response.
+        match announce_address(&node, &own_member, &members).await {
             // The error is caused by this node's own shutdown.
             Err(_) if node.is_stopping() => return,
-            // This node is reachable at its recorded address, perhaps through NAT, so its
-            // configured address may be wrong.
-            Err(refused) if knows_leader => {
-                let reason = refused.map(|(_, reason)| reason);
-                let reason = reason.as_deref().unwrap_or(
-                    "no other server has confirmed that it can reach this server at that address",
-                );
+            // This node hears from the leader, so it is reachable at its recorded address, perhaps
+            // through NAT. The refusal then suggests that its configured address is wrong.
+            Err(refusal) if knows_leader => {
+                let reason = match &refusal {
+                    Some(refusal) => refusal.reason.as_str(),
+                    None => {
+                        "no other server has confirmed that it can reach this server at that \
+                         address"
+                    }
+                };
                 rejections.on_address_not_accepted(&own_member.peer_address, reason);
             }
-            Err(Some((by, reason))) => rejections.on_refused_by(by, &reason),
+            Err(Some(refusal)) => rejections.on_refused_by(refusal.node, &refusal.reason),
             Ok(()) | Err(None) => {}
         }
     }
 }
 
 fn committed_members(node: &Node) -> Vec<Member> {
-    let metrics = node.0.link.raft.current_metrics();
+    let metrics = node.inner.link.raft.current_metrics();
     metrics.committed_membership_config.nodes().map(|(_, member)| member.clone()).collect()
 }
 
@@ -103,8 +115,8 @@ fn committed_members(node: &Node) -> Vec<Member> {
 /// this node's certificate but an empty data directory does not count, because the other members
 /// reject it.
 async fn is_duplicate_running(node: &Node, address: &str) -> bool {
-    let peers = &node.0.link.peers;
-    let identity = &node.0.identity;
+    let peers = &node.inner.link.peers;
+    let identity = &node.inner.identity;
     let hello = peers.try_hello(identity.id, address).await;
     hello.is_some_and(|hello| {
         hello.process_id != peers.process_id() && hello.incarnation == identity.incarnation
@@ -116,12 +128,12 @@ async fn is_duplicate_running(node: &Node, address: &str) -> bool {
 ///
 /// # Errors
 /// Returns the node that refused and its reason, or `None` if there is no leader.
-async fn announce(
+async fn announce_address(
     node: &Node,
     own_member: &Member,
     members: &[Member],
-) -> Result<(), Option<(NodeId, String)>> {
-    let link = &node.0.link;
+) -> Result<(), Option<AddressRefusal>> {
+    let link = &node.inner.link;
     let change = Change::Relocate(own_member.clone());
 
     let mut answer = if members.len() > 1 { Err(None) } else { Ok(()) };
@@ -136,7 +148,8 @@ async fn announce(
                 break;
             }
             Err(status) if status.code() == Code::FailedPrecondition => {
-                answer = Err(Some((member.id, status.message().to_owned())));
+                let reason = status.message().to_owned();
+                answer = Err(Some(AddressRefusal { node: member.id, reason }));
             }
             // The member is not the leader, or is unreachable.
             Err(_) => {}
@@ -144,8 +157,9 @@ async fn announce(
     }
 
     if answer.is_ok() && link.raft.is_leader() {
-        let changed = link.change_here(change).await;
-        return changed.map(drop).map_err(|error| Some((own_member.id, error.into_reason())));
+        link.change_here(change).await.map_err(|error| {
+            Some(AddressRefusal { node: own_member.id, reason: error.into_reason() })
+        })?;
     }
 
     answer
@@ -153,23 +167,24 @@ async fn announce(
 
 /// Writes the members' addresses to the data directory if they have changed.
 pub(crate) async fn persist_addresses(node: &Node) {
-    let Some(book) = node.0.link.peers.book() else { return };
+    let Some(book) = node.inner.link.peers.book() else { return };
     let Some(addresses) = book.sync_with_membership() else { return };
 
     let owner = node.clone();
-    let written =
-        holdfast_core::runtime::blocking(move || owner.0.data_dir.save_addresses(&addresses)).await;
-    let error = match written {
+    let write_result =
+        holdfast_core::runtime::blocking(move || owner.inner.data_dir.save_addresses(&addresses))
+            .await;
+    let error = match write_result {
         Ok(Ok(())) => None,
         Ok(Err(error)) => Some(error),
         // The node is shutting down.
         Err(_) => return,
     };
 
-    // The addresses are also in the log. Only external readers of the file see stale addresses.
-    if book.record_write_result(error.is_none())
-        && let Some(error) = error
-    {
+    // A failed write is only a warning, because the addresses are also in the log. Only external
+    // readers of the file see stale addresses.
+    let should_log = book.record_write_result(error.is_none());
+    if should_log && let Some(error) = error {
         tracing::warn!(
             %error,
             event = "raft.address_file_write_failed",

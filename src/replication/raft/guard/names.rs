@@ -21,22 +21,24 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs until the node stops.
 pub(crate) async fn watch(node: Node, saved: SavedAddresses) {
     let saved = Arc::new(saved);
-    let mut saving = JoinSet::new();
-    let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
+    let mut save_task = JoinSet::new();
+    let mut tick = Ticker::new(node.inner.started, POLL_INTERVAL);
 
     while !node.is_stopping() {
         let addresses = peer_addresses(&node);
         let others: Vec<_> = addresses.iter().map(|address| net::host_of(address)).collect();
-        // Commands on this host call the server by its name, and use the saved addresses too.
-        let own_addresses = [&node.0.options.client_address, &node.0.options.peer_address];
-        let checked =
+        // Resolve this server's own names too, because commands on this host call the server by
+        // name and rely on the saved addresses.
+        let own_addresses = [&node.inner.options.client_address, &node.inner.options.peer_address];
+        let name_check =
             net::check_names(&others, &own_addresses.map(|address| net::host_of(address)));
-        node.faults().record(FaultKind::NameResolution, &checked);
+        node.faults().report_or_clear(FaultKind::NameResolution, &name_check);
 
-        // A frozen or hung disk must not stop the checks.
-        if saving.try_join_next().is_some() || saving.is_empty() {
+        // Save in a separate task, and only if the previous save has finished, so that a frozen or
+        // hung disk cannot stop the checks.
+        if save_task.try_join_next().is_some() || save_task.is_empty() {
             let saved = Arc::clone(&saved);
-            saving.spawn_blocking(move || saved.save());
+            save_task.spawn_blocking(move || saved.save());
         }
 
         tick.tick().await;
@@ -46,9 +48,13 @@ pub(crate) async fn watch(node: Node, saved: SavedAddresses) {
 /// Returns the addresses at which this node calls the other members. A member that is moving has
 /// none.
 fn peer_addresses(node: &Node) -> Vec<String> {
-    // `Peers::address` locks the metrics too. A second read lock deadlocks if a writer waits.
-    let membership = Arc::clone(&node.0.link.raft.current_metrics().membership_config);
-    let members = membership.nodes().map(|(_, member)| member);
-    let others = members.filter(|member| member.id != node.0.identity.id);
-    others.filter_map(|member| node.0.link.peers.address(member).ok()).collect()
+    // Clone the membership to release the lock on the metrics, because `Peers::address` takes that
+    // lock too. A second read lock would deadlock if a writer is waiting.
+    let membership = Arc::clone(&node.inner.link.raft.current_metrics().membership_config);
+    membership
+        .nodes()
+        .map(|(_, member)| member)
+        .filter(|member| member.id != node.inner.identity.id)
+        .filter_map(|member| node.inner.link.peers.address(member).ok())
+        .collect()
 }

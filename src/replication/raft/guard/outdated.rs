@@ -3,16 +3,17 @@
 //! If the cluster has gone back, the node may have the only copy of acknowledged keys, which the
 //! leader must not overwrite.
 //!
-//! An older copy is internally consistent. However, the node had acknowledged entries that it
-//! now lacks, some of which may have been committed on the strength of that acknowledgement, and it
-//! could help to elect a leader that lacks them. The leader knows what each member has acknowledged
-//! in its term, and includes this in its handshake. The node then stops permanently, and its
-//! directory is never used again (I7). A leader that was elected later does not have this
-//! information; docs/operate/rollback.md describes the consequences.
+//! If the node has gone back, it runs on an older copy of its data. That copy is internally
+//! consistent, but lacks entries that the node had acknowledged. Some of them may have been
+//! committed because of that acknowledgement, and the node could now help to elect a leader that
+//! lacks them. To detect this, the leader's handshake states what the member has acknowledged in
+//! the leader's term. A node that lacks that entry stops permanently, and its directory is never
+//! used again (I7). A leader that was elected later does not have this information;
+//! docs/operate/rollback.md describes the consequences.
 //!
-//! The node accepts this claim only from the leader that it follows. A node that has only just
-//! learnt of a leader may not follow it yet. The handshake is then repeated after the next
-//! heartbeat, which also finds the entries missing.
+//! The node trusts the handshake only if it comes from the leader that the node follows. A node
+//! that has only just learnt of a leader may not follow it yet, and ignores the handshake. The next
+//! heartbeat then finds the entries missing too, which makes the leader repeat the handshake.
 
 use holdfast_core::domain::NodeId;
 use holdfast_proto::peer::v1 as pb;
@@ -34,9 +35,10 @@ pub(crate) fn check_for_rollback(
     let acknowledged = Position { term: acknowledged.term, index: acknowledged.index };
     let leader_vote = Vote { term, voted_for: Some(leader.get()), committed: true };
 
-    // Read the vote after the end of the log: a newer leader's vote is on disk before that leader
-    // truncates anything.
-    let own_vote = node.0.link.wal.vote();
+    // The vote must be read after `last`. A newer leader may legitimately truncate the log, but its
+    // vote is on disk before it truncates anything. So a truncation that is visible in `last` is
+    // always accompanied by a changed vote here.
+    let own_vote = node.inner.link.wal.vote();
     if node.is_stopping() || !has_lost_entries(last, own_vote, acknowledged, leader_vote) {
         return;
     }
@@ -50,26 +52,28 @@ pub(crate) fn check_for_rollback(
     stop_permanently(node, reason, DataDir::mark_outdated);
 }
 
-/// Stops the node if it follows `leader`, which has found that a rollback gave up the end of the
-/// node's log.
+/// Handles the notice from `leader` that a rollback has discarded the end of this node's log. Stops
+/// the node if it follows that leader.
 pub(crate) fn on_log_discarded(node: &Node, leader: NodeId, term: u64) {
     let leader_vote = Vote { term, voted_for: Some(leader.get()), committed: true };
-    if node.0.link.wal.vote() == Some(leader_vote) {
+    if node.inner.link.wal.vote() == Some(leader_vote) {
         stop_ahead(node);
     }
 }
 
 /// Stops the node and returns true if the leader of `term`, whose log has the given entries, lacks
-/// an entry that this node knows to be committed. A majority has then gone back without noticing.
+/// an entry that this node knows to be committed. That means that a majority of the servers has
+/// gone back to older data without noticing.
 pub(crate) fn stop_if_contradicted(
     node: &Node,
     term: u64,
     mut entries: impl Iterator<Item = Position>,
 ) -> bool {
-    let wal = &node.0.link.wal;
+    let wal = &node.inner.link.wal;
     let Some(committed) = wal.committed() else { return false };
 
-    // Terms never decrease along a log.
+    // Terms never decrease along a log. If the leader has an entry of a later term at or before the
+    // committed index, its log therefore cannot contain the committed entry.
     let is_contradicted = entries
         .any(|entry| entry.index <= committed.index && entry.term > committed.term)
         && wal.vote().is_some_and(|vote| vote.term <= term);
@@ -82,7 +86,7 @@ pub(crate) fn stop_if_contradicted(
 
 fn stop_ahead(node: &Node) {
     if !node.is_stopping() {
-        let error = LayoutError::Ahead { path: node.0.data_dir.path().to_owned() };
+        let error = LayoutError::Ahead { path: node.inner.data_dir.path().to_owned() };
         stop_permanently(node, error.to_string(), DataDir::mark_ahead);
     }
 }
@@ -93,8 +97,9 @@ fn stop_permanently(node: &Node, reason: String, mark: fn(&DataDir, &str) -> std
     tokio::spawn(async move {
         let owner = node.clone();
         let note = reason.clone();
-        let marked = holdfast_core::runtime::blocking(move || mark(&owner.0.data_dir, &note)).await;
-        match marked {
+        let mark_result =
+            holdfast_core::runtime::blocking(move || mark(&owner.inner.data_dir, &note)).await;
+        match mark_result {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::error!(

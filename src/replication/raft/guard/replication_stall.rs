@@ -1,12 +1,13 @@
 //! Transfers leadership away from a leader whose heartbeats arrive but whose entries do not, to a
 //! node that can replicate entries.
 //!
-//! Heartbeats and entries use different connections. A leader can have the first and be unable to
-//! open the second: its clock may be wrong, so that it considers the other nodes' certificates not
-//! yet valid, or a middlebox may keep old connections alive and block new ones. Alternatively, its
-//! link may be slower than the write rate, so that heartbeats arrive late but steadily while
-//! entries and responses queue up. In each case the followers do not start an election, the leader
-//! does not step down, and almost nothing is committed.
+//! Heartbeats and entries use different connections. A leader can have an open connection for
+//! heartbeats and be unable to open one for entries. For example, its clock may be wrong, so that
+//! it considers the other nodes' certificates not yet valid, or a middlebox may keep old
+//! connections alive and block new ones. Alternatively, its link may be slower than the write rate,
+//! so that heartbeats arrive late but steadily while entries and responses queue up. In each case
+//! the followers do not start an election, the leader does not step down, and almost nothing is
+//! committed.
 //!
 //! The leader therefore queries the other voters' logs when an entry has been uncommitted for too
 //! long, or when their heartbeat responses are persistently late. If they lack entries that were
@@ -24,7 +25,7 @@ use tokio::time::Instant;
 use crate::raft::adapter::consensus::{last_response_ages, quorum_age, role};
 use crate::raft::adapter::types::Vote;
 use crate::raft::adapter::wire::vote_to_wire;
-use crate::raft::api::{Member, MemberReport, MemberRole};
+use crate::raft::api::{Member, MemberRole};
 use crate::raft::node::Node;
 use crate::raft::transport::peers::ConnectionClass;
 
@@ -47,8 +48,8 @@ struct ReplicationSample {
     term: u64,
     last: u64,
     committed: u64,
-    /// Whether the last heartbeat that a quorum acknowledged was sent so long ago that the
-    /// followers would have started an election if the later heartbeats had been lost.
+    /// Whether heartbeat responses are late: the last heartbeat that a quorum acknowledged was sent
+    /// at least one election timeout ago.
     late: bool,
 }
 
@@ -59,22 +60,28 @@ struct LatePeriod {
     last: Instant,
 }
 
+/// A poll that found uncommitted entries.
+#[derive(Debug)]
+struct Backlog {
+    polled_at: Instant,
+    last_index: u64,
+}
+
 /// Detects stalled replication from the samples that the leader has taken in its current term.
 #[derive(Debug)]
 struct ReplicationStallDetector {
-    begun: Instant,
+    leader_since: Instant,
     first: ReplicationSample,
-    /// When heartbeat responses first became late, and when they were last late; `None` if none was
-    /// late recently. An occasional response still arrives in time.
+    /// The current period of late heartbeat responses; `None` if none was late recently. The period
+    /// survives a single timely response, because those occur even on a congested link.
     late: Option<LatePeriod>,
-    /// The time and last log index of earlier polls, starting with the oldest whose index is not
-    /// yet committed.
-    waiting: VecDeque<(Instant, u64)>,
+    /// The earlier polls, starting with the oldest whose last log index is not yet committed.
+    waiting: VecDeque<Backlog>,
 }
 
 impl ReplicationStallDetector {
     fn new(now: Instant, first: ReplicationSample) -> Self {
-        Self { begun: now, first, late: None, waiting: VecDeque::new() }
+        Self { leader_since: now, first, late: None, waiting: VecDeque::new() }
     }
 
     /// Returns true if another poll with the same sample would change nothing.
@@ -83,30 +90,36 @@ impl ReplicationStallDetector {
     }
 
     /// Records a sample. If replication has stalled for too long, returns the last log index of the
-    /// previous poll. On a healthy network, that entry reaches a follower before a status request
-    /// sent now.
+    /// previous poll. That entry was sent at least one poll ago, so on a healthy network a follower
+    /// has it by the time that a status request arrives.
     fn observe(&mut self, now: Instant, sample: ReplicationSample) -> Option<u64> {
-        let previous_last = self.waiting.back().map(|(_, last)| *last);
+        let previous_last = self.waiting.back().map(|poll| poll.last_index);
 
-        while self.waiting.front().is_some_and(|(_, last)| *last <= sample.committed) {
+        while self.waiting.front().is_some_and(|poll| poll.last_index <= sample.committed) {
             self.waiting.pop_front();
         }
         if sample.last > sample.committed {
-            self.waiting.push_back((now, sample.last));
+            self.waiting.push_back(Backlog { polled_at: now, last_index: sample.last });
         }
 
+        // A period ends after two and a half poll intervals without a late sample, so a single
+        // timely sample does not end it.
         self.late = self.late.filter(|period| now - period.last < POLL_INTERVAL * 5 / 2);
         if sample.late {
             let since = self.late.map_or(now, |period| period.since);
             self.late = Some(LatePeriod { since, last: now });
         }
 
-        let waiting_since = self.waiting.front().map(|(since, _)| *since);
+        let waiting_since = self.waiting.front().map(|poll| poll.polled_at);
         let late_since = self.late.map(|period| period.since);
         let stalled_since = [waiting_since, late_since].into_iter().flatten().min()?;
 
-        let stays = sample.committed > self.first.committed && now - self.begun < MIN_TENURE;
-        previous_last.filter(|_| !stays && now - stalled_since >= STALL_TIMEOUT)
+        let stays = sample.committed > self.first.committed && now - self.leader_since < MIN_TENURE;
+        if stays || now - stalled_since < STALL_TIMEOUT {
+            return None;
+        }
+
+        previous_last
     }
 }
 
@@ -124,11 +137,12 @@ pub(crate) async fn watch(node: Node) {
     let mut tick = tokio::time::interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut tenure: Option<ReplicationStallDetector> = None;
-    let mut metrics_watch = node.0.link.raft.watch_metrics();
+    let mut metrics_watch = node.inner.link.raft.watch_metrics();
     let mut sample = None;
 
     loop {
-        // An idle server does not wake up to poll.
+        // While this node is not the leader or has no backlog, wait for a change of the metrics
+        // instead of polling, which saves wake-ups.
         if sample.is_none() || tenure.as_ref().is_some_and(ReplicationStallDetector::is_idle) {
             while take_sample(&node) == sample {
                 if metrics_watch.changed().await.is_err() {
@@ -149,8 +163,10 @@ pub(crate) async fn watch(node: Node) {
             continue;
         };
 
-        let detector = tenure.take().filter(|tenure| tenure.first.term == sample.term);
-        let detector = detector.unwrap_or_else(|| ReplicationStallDetector::new(now, sample));
+        let detector = tenure
+            .take()
+            .filter(|tenure| tenure.first.term == sample.term)
+            .unwrap_or_else(|| ReplicationStallDetector::new(now, sample));
         let Some(goal) = tenure.insert(detector).observe(now, sample) else { continue };
 
         if let Some((to, vote)) = find_successor(&node, goal).await {
@@ -161,15 +177,19 @@ pub(crate) async fn watch(node: Node) {
 }
 
 fn election_timeout(node: &Node) -> Duration {
-    node.extend_for_distance(node.0.options.times.election_max)
+    node.extend_for_distance(node.inner.options.times.election_max)
 }
 
 /// Returns a sample of the replication state if this node is the leader and a quorum responds to
 /// it. Without such a quorum, the followers' election timeouts handle the failure.
 fn take_sample(node: &Node) -> Option<ReplicationSample> {
-    let metrics = node.0.link.raft.current_metrics();
+    let metrics = node.inner.link.raft.current_metrics();
     let age = quorum_age(&metrics).filter(|age| *age < PEER_ALIVE_WINDOW)?;
-    (role(&metrics) == MemberRole::Leader).then(|| ReplicationSample {
+    if role(&metrics) != MemberRole::Leader {
+        return None;
+    }
+
+    Some(ReplicationSample {
         term: metrics.current_term,
         last: metrics.last_log_index.unwrap_or(0),
         committed: metrics.local_committed.as_ref().map_or(0, |id| id.index),
@@ -181,16 +201,21 @@ fn take_sample(node: &Node) -> Option<ReplicationSample> {
 /// vote.
 async fn find_successor(node: &Node, goal: u64) -> Option<(Member, Vote)> {
     let (vote, members, matched_if_alive) = {
-        let metrics = node.0.link.raft.current_metrics();
+        let metrics = node.inner.link.raft.current_metrics();
         let membership = metrics.membership_config.membership();
-        let voters =
-            membership.voter_ids().filter_map(|id| Some((id, membership.get_node(&id)?.clone())));
-        let members: BTreeMap<u64, Member> = voters.collect();
+        let members: BTreeMap<u64, Member> = membership
+            .voter_ids()
+            .filter_map(|id| Some((id, membership.get_node(&id)?.clone())))
+            .collect();
 
-        let matched = |id| metrics.replication.as_ref()?.get(&id)?.as_ref().map(|id| id.index);
-        let recent = last_response_ages(&metrics).filter(|(_, age)| *age < PEER_ALIVE_WINDOW);
-        let matched_if_alive: BTreeMap<u64, u64> =
-            recent.map(|(id, _)| (id, matched(id).unwrap_or(0))).collect();
+        let matched_if_alive: BTreeMap<u64, u64> = last_response_ages(&metrics)
+            .filter(|(_, age)| *age < PEER_ALIVE_WINDOW)
+            .map(|(id, _)| {
+                let log_id =
+                    metrics.replication.as_ref().and_then(|progress| progress.get(&id)?.as_ref());
+                (id, log_id.map_or(0, |log_id| log_id.index))
+            })
+            .collect();
 
         (metrics.vote, members, matched_if_alive)
     };
@@ -202,54 +227,63 @@ async fn find_successor(node: &Node, goal: u64) -> Option<(Member, Vote)> {
     });
     let live: Vec<Voter> = futures::future::join_all(queries).await.into_iter().flatten().collect();
 
-    let metrics = node.0.link.raft.current_metrics();
+    let metrics = node.inner.link.raft.current_metrics();
     let leads = role(&metrics) == MemberRole::Leader && metrics.vote == vote;
-    let best_successor = best_successor(&live, majority, goal).filter(|_| leads)?;
-    Some((best_successor.member.clone(), vote))
+    if !leads {
+        return None;
+    }
+
+    let successor = best_successor(&live, majority, goal)?;
+    Some((successor.member.clone(), vote))
 }
 
 /// Queries a voter's last log index and disk state; returns `None` if it is not alive. If the query
 /// times out but the voter has recently responded to a heartbeat, the link is congested, and the
 /// voter counts with its known match index.
 async fn query_voter(node: &Node, member: Member, matched_if_alive: Option<u64>) -> Option<Voter> {
-    let is_this_node = member.id == node.0.identity.id;
-    let (last_log_index, disk_low) = if is_this_node {
-        index_and_disk_low(&node.report())
+    let is_this_node = member.id == node.inner.identity.id;
+    let report = if is_this_node {
+        node.report()
     } else {
-        let question = crate::raft::health::status::query(&node.0.link.peers, &member);
-        match tokio::time::timeout(election_timeout(node), question).await {
-            Ok(answer) => index_and_disk_low(&answer.ok()?),
-            Err(_) => (matched_if_alive?, false),
-        }
+        let question = crate::raft::health::status::query(&node.inner.link.peers, &member);
+        let Ok(answer) = tokio::time::timeout(election_timeout(node), question).await else {
+            let last_log_index = matched_if_alive?;
+            return Some(Voter { member, is_this_node, last_log_index, disk_low: false });
+        };
+        answer.ok()?
     };
 
-    Some(Voter { member, is_this_node, last_log_index, disk_low })
-}
-
-fn index_and_disk_low(report: &MemberReport) -> (u64, bool) {
-    (report.last_log_index, report.disk_low)
+    Some(Voter {
+        member,
+        is_this_node,
+        last_log_index: report.last_log_index,
+        disk_low: report.disk_low,
+    })
 }
 
 /// If fewer than a majority of the voters have the entry `goal`, returns the most up-to-date voter
 /// that has free disk space, would be elected by the live voters, and would have a majority to
 /// write to.
 fn best_successor(live: &[Voter], majority: usize, goal: u64) -> Option<&Voter> {
-    let count = |fits: &dyn Fn(&Voter) -> bool| live.iter().filter(|voter| fits(voter)).count();
-
-    // A voter that has received the entry but not yet reported it durable would be no faster under
-    // another leader.
-    let received = count(&|voter| voter.last_log_index >= goal);
-    let with_disk_space = count(&|voter| !voter.disk_low);
-    if received >= majority || with_disk_space < majority {
+    // Count the voters that have received the entry, even if it is not yet durable there. A voter
+    // that is merely slow to sync would be no faster under another leader.
+    let with_entry = live.iter().filter(|voter| voter.last_log_index >= goal).count();
+    let with_disk_space = live.iter().filter(|voter| !voter.disk_low).count();
+    if with_entry >= majority || with_disk_space < majority {
         return None;
     }
 
-    let elected = |candidate: &&Voter| {
-        let votes =
-            count(&|voter| !voter.is_this_node && voter.last_log_index <= candidate.last_log_index);
-        !candidate.is_this_node && !candidate.disk_low && votes >= majority
-    };
-    live.iter().filter(elected).max_by_key(|voter| voter.last_log_index)
+    live.iter()
+        .filter(|candidate| !candidate.is_this_node && !candidate.disk_low)
+        .filter(|candidate| votes_for(candidate, live) >= majority)
+        .max_by_key(|voter| voter.last_log_index)
+}
+
+/// Returns the number of live voters, other than this node, that would vote for `candidate`.
+fn votes_for(candidate: &Voter, live: &[Voter]) -> usize {
+    live.iter()
+        .filter(|voter| !voter.is_this_node && voter.last_log_index <= candidate.last_log_index)
+        .count()
 }
 
 /// Makes `to` start an election. Returns false if no other node was elected.
@@ -262,18 +296,19 @@ async fn force_transfer(node: &Node, to: &Member, vote: Vote) -> bool {
          too slow: check the network, the certificates and its own clock"
     );
 
-    // Openraft's own transfer requires a target that has all entries. No voter does here, so the
-    // request specifies no last log id. Uncommitted entries may be lost, but no client was told
-    // that they were committed.
+    // Send the transfer request directly, because openraft's own transfer requires a target that
+    // has all entries, and here no voter has them. For the same reason the request specifies no
+    // last log id. Uncommitted entries may be lost, which is safe because no client was told that
+    // they were committed.
     let order = pb::TransferLeaderRequest {
         from: Some(vote_to_wire(&vote)),
         to: to.id.get(),
         last_log_id: None,
     };
 
-    let mut metrics_watch = node.0.link.raft.watch_metrics();
-    let replaced = async {
-        let mut client = node.0.link.peers.client(to, ConnectionClass::Control).ok()?;
+    let mut metrics_watch = node.inner.link.raft.watch_metrics();
+    let handover = async {
+        let mut client = node.inner.link.peers.client(to, ConnectionClass::Control).ok()?;
         client.transfer_leader(order).await.ok()?;
         while metrics_watch.current_and_mark_seen().vote == vote {
             metrics_watch.changed().await.ok()?;
@@ -282,15 +317,15 @@ async fn force_transfer(node: &Node, to: &Member, vote: Vote) -> bool {
     };
 
     let election = election_timeout(node) * TRANSFER_TIMEOUT_FACTOR;
-    let replaced = tokio::time::timeout(election, replaced).await.ok().flatten().is_some();
-    if !replaced {
+    let is_replaced = tokio::time::timeout(election, handover).await.ok().flatten().is_some();
+    if !is_replaced {
         tracing::warn!(
             event = "raft.replication_stall_transfer_failed",
             "no other node was elected; this node stays the leader"
         );
     }
 
-    replaced
+    is_replaced
 }
 
 #[cfg(test)]

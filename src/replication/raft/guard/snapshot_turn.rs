@@ -12,15 +12,14 @@ use super::compare;
 use crate::raft::node::Node;
 
 /// Returns true if no other member is taking a snapshot and no member with higher priority is
-/// waiting to take one. An unresponsive member is not waited for, because it does not hold anything
-/// up.
+/// waiting to take one. Members that do not respond are ignored.
 pub(crate) async fn is_own_turn(node: &Node) -> bool {
-    *node.0.link.snapshot_turn.lock() = pb::SnapshotTurn::Wanted;
+    *node.inner.link.snapshot_turn.lock() = pb::SnapshotTurn::Wanted;
     let answers = compare::query_other_members(node).await;
 
-    let leader = node.0.link.raft.current_metrics().current_leader.map(NodeId::new);
+    let leader = node.inner.link.raft.current_metrics().current_leader.map(NodeId::new);
     let others = answers.iter().map(|(id, answer)| (*id, answer.snapshot_turn()));
-    goes_first(node.0.identity.id, leader, others)
+    goes_first(node.inner.identity.id, leader, others)
 }
 
 fn goes_first(
@@ -28,10 +27,11 @@ fn goes_first(
     leader: Option<NodeId>,
     mut others: impl Iterator<Item = (NodeId, pb::SnapshotTurn)>,
 ) -> bool {
-    let rank = |id: NodeId| (Some(id) == leader, id);
+    // The lowest rank goes first: the followers in the order of their ids, and then the leader.
+    let rank_of = |id: NodeId| (Some(id) == leader, id);
     others.all(|(id, turn)| match turn {
         pb::SnapshotTurn::Unspecified => true,
-        pb::SnapshotTurn::Wanted => rank(own_id) < rank(id),
+        pb::SnapshotTurn::Wanted => rank_of(own_id) < rank_of(id),
         pb::SnapshotTurn::Taking => false,
     })
 }

@@ -38,7 +38,8 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(30);
 const URGENT_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Replaying one byte of the log takes about as long as writing this many bytes of a snapshot.
 const REPLAY_COST_FACTOR: u64 = 8;
-/// A log is always replayed if it is this many times smaller than `storage.snapshot_floor_bytes`.
+/// A log that is smaller than `storage.snapshot_floor_bytes` divided by this number is always
+/// replayed, and never justifies an early snapshot.
 pub(super) const SMALL_LOG_DIVISOR: u64 = 16;
 /// A node is idle if its log grows by less than this many bytes between two polls.
 const IDLE_BYTES: u64 = 64 * 1024;
@@ -51,7 +52,7 @@ const EARLY_SPACE_FACTOR: u64 = 8;
 /// configured minimum, whichever is larger, and earlier while the node is idle. Also verifies the
 /// published snapshot periodically and when another member refuses it. Runs until the node stops.
 pub(crate) async fn watch(node: Node) {
-    let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
+    let mut tick = Ticker::new(node.inner.started, POLL_INTERVAL);
     let mut growth = LogGrowth::default();
     let mut not_before = Instant::now();
     let mut scrub_at = Instant::now();
@@ -60,7 +61,7 @@ pub(crate) async fn watch(node: Node) {
     loop {
         tokio::select! {
             _ = tick.tick() => {}
-            () = node.0.link.peers.snapshot_refused() => scrub_at = Instant::now(),
+            () = node.inner.link.peers.snapshot_refused() => scrub_at = Instant::now(),
         }
         if node.is_stopping() {
             return;
@@ -71,65 +72,83 @@ pub(crate) async fn watch(node: Node) {
             scrub_at = Instant::now() + SCRUB_INTERVAL;
         }
 
-        let Ok(lock) = node.0.snapshot_lock.try_lock() else { continue };
+        let Ok(lock) = node.inner.snapshot_lock.try_lock() else { continue };
         if damaged.is_some() || !snapshot_reaches_log(&node) {
-            if replace(&node, damaged.clone(), &lock).await {
+            let is_replaced = replace_snapshot(&node, damaged.clone(), &lock).await;
+            if is_replaced {
                 damaged = None;
             }
             continue;
         }
         node.faults().clear(FaultKind::Snapshot);
 
-        let snapshot = node.0.snapshots.current().map(|file| (file.meta().last, file.bytes()));
-        let last_bytes = snapshot.map_or(0, |(_, bytes)| bytes);
-        let grown = growth.since(snapshot.and_then(|(at, _)| at), node.0.link.wal.disk_bytes());
-        let threshold = last_bytes.max(node.0.options.sizes.snapshot_floor_bytes);
-        let is_due = grown > threshold || (growth.has_paused() && is_worth_taking_early(&node));
+        let snapshot = node.inner.snapshots.current();
+        let last_bytes = snapshot.as_ref().map_or(0, SnapshotFile::bytes);
+        let last_position = snapshot.and_then(|file| file.meta().last);
+        let grown_bytes = growth.measure_since(last_position, node.inner.link.wal.disk_bytes());
+        let threshold = last_bytes.max(node.inner.options.sizes.snapshot_floor_bytes);
+        let is_due =
+            grown_bytes > threshold || (growth.has_paused() && is_worth_taking_early(&node));
         if !is_due || Instant::now() < not_before {
-            *node.0.link.snapshot_turn.lock() = SnapshotTurn::Unspecified;
+            *node.inner.link.snapshot_turn.lock() = SnapshotTurn::Unspecified;
             continue;
         }
 
-        // The state has grown by at most as much as the log, and the new file is written while the
-        // old one still exists.
-        let enough_space = has_disk_space(&node, last_bytes.saturating_add(grown));
-        let overdue = grown / MAX_OVERDUE_FACTOR > threshold;
-        if enough_space && !overdue && !snapshot_turn::is_own_turn(&node).await {
+        // Estimate the size of the new snapshot: the state has grown by at most as much as the log.
+        // All of that space must be free, because the old file still exists while the new one is
+        // written.
+        let enough_space = has_disk_space(&node, last_bytes.saturating_add(grown_bytes));
+        let is_overdue = grown_bytes / MAX_OVERDUE_FACTOR > threshold;
+        if enough_space && !is_overdue && !snapshot_turn::is_own_turn(&node).await {
             continue;
         }
 
-        if !enough_space || take(&node, &lock).await.is_none() {
-            not_before = Instant::now() + RETRY_DELAY;
+        if enough_space {
+            let new_snapshot = take_and_announce(&node, &lock).await;
+            if new_snapshot.is_some() {
+                continue;
+            }
         }
+        not_before = Instant::now() + RETRY_DELAY;
     }
 }
 
-/// Returns the maximum size of a new snapshot, if writing it is faster than replaying the log since
-/// the newest one.
+/// Returns an upper bound for the size of a new snapshot if the newest one is outdated, and `None`
+/// otherwise. A snapshot is outdated if writing a new one is faster than replaying the log entries
+/// that follow it.
 pub(super) fn size_if_outdated(node: &Node) -> Option<u64> {
-    let newest = node.0.snapshots.current();
-    let newest = newest.and_then(|file| Some((file.meta().last?.index, file.bytes())));
-    let (index, bytes) = newest.unwrap_or_default();
+    let (index, bytes) = node
+        .inner
+        .snapshots
+        .current()
+        .and_then(|file| Some((file.meta().last?.index, file.bytes())))
+        .unwrap_or_default();
 
-    let grown = node.0.link.wal.payload_bytes(index.saturating_add(1));
-    let small_log_bytes = node.0.options.sizes.snapshot_floor_bytes / SMALL_LOG_DIVISOR;
-    (grown > small_log_bytes.max(bytes / REPLAY_COST_FACTOR)).then(|| bytes.saturating_add(grown))
+    let grown_bytes = node.inner.link.wal.payload_bytes(index.saturating_add(1));
+    let small_log_bytes = node.inner.options.sizes.snapshot_floor_bytes / SMALL_LOG_DIVISOR;
+    if grown_bytes <= small_log_bytes.max(bytes / REPLAY_COST_FACTOR) {
+        return None;
+    }
+
+    Some(bytes.saturating_add(grown_bytes))
 }
 
-/// Returns true if a new member would have to wait for a snapshot that this node can take now. Any
-/// node may be the leader by then.
+/// Returns true if this node should take a snapshot now, so that a member that is added later need
+/// not wait for one. Followers do this too, because any node may be the leader by then.
 fn is_worth_taking_early(node: &Node) -> bool {
-    let fits =
-        |size| node.0.snapshots.free_bytes().is_ok_and(|free| free / EARLY_SPACE_FACTOR > size);
-    node.0.applied.index() >= node.0.link.wal.durable_index()
-        && !node.0.applied.state_store.is_unverified()
-        && size_if_outdated(node).is_some_and(fits)
+    let is_caught_up = node.inner.applied.index() >= node.inner.link.wal.durable_index();
+    if !is_caught_up || node.inner.applied.state_store.is_unverified() {
+        return false;
+    }
+
+    let Some(size) = size_if_outdated(node) else { return false };
+    node.inner.snapshots.free_bytes().is_ok_and(|free| free / EARLY_SPACE_FACTOR > size)
 }
 
 /// Returns true if there is enough free disk space for a snapshot of `needed` bytes.
 pub(super) fn has_disk_space(node: &Node, needed: u64) -> bool {
     let enough_space =
-        node.0.snapshots.free_bytes().map(|free| free > needed && !node.0.link.disk_low());
+        node.inner.snapshots.free_bytes().map(|free| free > needed && !node.inner.link.disk_low());
     match enough_space {
         Ok(true) => return true,
         Ok(false) => tracing::warn!(
@@ -153,28 +172,31 @@ impl Node {
     /// Takes a snapshot of the current state, for a backup. Returns `None` on failure; the reason
     /// is logged.
     pub async fn take_snapshot(&self) -> Option<SnapshotFile> {
-        let lock = self.0.snapshot_lock.lock().await;
-        let last_bytes = self.0.snapshots.current().map_or(0, |file| file.bytes());
-        if has_disk_space(self, last_bytes) { take(self, &lock).await } else { None }
+        let lock = self.inner.snapshot_lock.lock().await;
+        let last_bytes = self.inner.snapshots.current().map_or(0, |file| file.bytes());
+        if has_disk_space(self, last_bytes) { take_and_announce(self, &lock).await } else { None }
     }
 }
 
 /// Takes a snapshot and notifies openraft; returns `None` on failure. Meanwhile, other members see
 /// that this node is taking one, and postpone theirs.
-pub(super) async fn take(node: &Node, _snapshot_lock: &MutexGuard<'_, ()>) -> Option<SnapshotFile> {
-    *node.0.link.snapshot_turn.lock() = SnapshotTurn::Taking;
-    let taken = build(node).await;
-    *node.0.link.snapshot_turn.lock() = SnapshotTurn::Unspecified;
-    taken
+pub(super) async fn take_and_announce(
+    node: &Node,
+    _snapshot_lock: &MutexGuard<'_, ()>,
+) -> Option<SnapshotFile> {
+    *node.inner.link.snapshot_turn.lock() = SnapshotTurn::Taking;
+    let snapshot = build_and_notify(node).await;
+    *node.inner.link.snapshot_turn.lock() = SnapshotTurn::Unspecified;
+    snapshot
 }
 
-async fn build(node: &Node) -> Option<SnapshotFile> {
+async fn build_and_notify(node: &Node) -> Option<SnapshotFile> {
     let started = Instant::now();
-    let view = node.0.applied.state_store.clone();
-    let snapshots = node.0.snapshots.clone();
-    let built = holdfast_core::runtime::blocking(move || snapshots.build(&view)).await;
+    let view = node.inner.applied.state_store.clone();
+    let snapshots = node.inner.snapshots.clone();
+    let build_result = holdfast_core::runtime::blocking(move || snapshots.build(&view)).await;
 
-    let file = match built {
+    let file = match build_result {
         Ok(Ok(file)) => {
             let index = file.meta().last.map(|last| last.index);
             let seconds = started.elapsed().as_secs_f32();
@@ -203,7 +225,7 @@ async fn build(node: &Node) -> Option<SnapshotFile> {
         }
     };
 
-    if let Err(error) = node.0.link.raft.snapshot_taken().await {
+    if let Err(error) = node.inner.link.raft.snapshot_taken().await {
         tracing::warn!(
             %error,
             event = "snapshot.notify_failed",
@@ -216,18 +238,20 @@ async fn build(node: &Node) -> Option<SnapshotFile> {
 
 /// Returns true if the newest snapshot includes every entry that was purged from the log.
 fn snapshot_reaches_log(node: &Node) -> bool {
-    // A snapshot is published before the log is purged, so the log must be read first.
-    let purged = node.0.link.wal.purged().map(|last| last.index);
-    purged <= node.0.snapshots.current().and_then(|file| file.meta().last).map(|last| last.index)
+    // Read the purged index first. A snapshot is published before the log is purged, so in this
+    // order a concurrent purge cannot make the snapshot look too old.
+    let purged = node.inner.link.wal.purged().map(|last| last.index);
+    purged
+        <= node.inner.snapshots.current().and_then(|file| file.meta().last).map(|last| last.index)
 }
 
 /// Verifies this node's published snapshot, and returns it if it is corrupt or was deleted.
 async fn find_damaged(node: &Node) -> Option<SnapshotFile> {
-    let file = node.0.snapshots.current()?;
-    let snapshots = node.0.snapshots.clone();
-    let checked = file.clone();
+    let file = node.inner.snapshots.current()?;
+    let snapshots = node.inner.snapshots.clone();
+    let scrubbed_file = file.clone();
 
-    match holdfast_core::runtime::blocking(move || snapshots.scrub(&checked)).await {
+    match holdfast_core::runtime::blocking(move || snapshots.scrub(&scrubbed_file)).await {
         Ok(Ok(())) => None,
         Ok(Err(error)) => {
             tracing::error!(
@@ -250,24 +274,30 @@ async fn find_damaged(node: &Node) -> Option<SnapshotFile> {
 
 /// Reports that the node has no intact snapshot, takes one, and then discards the `damaged` one.
 /// Returns false if no snapshot could be taken.
-async fn replace(node: &Node, damaged: Option<SnapshotFile>, lock: &MutexGuard<'_, ()>) -> bool {
-    let report = |remedy: &str| {
+async fn replace_snapshot(
+    node: &Node,
+    damaged: Option<SnapshotFile>,
+    lock: &MutexGuard<'_, ()>,
+) -> bool {
+    let report_fault = |remedy: &str| {
         let problem =
             "the newest snapshot is damaged or missing, so the state store could not be rebuilt";
         node.faults().report(FaultKind::Snapshot, format!("{problem}: {remedy}"));
     };
 
     let needed = damaged.as_ref().map_or(0, SnapshotFile::bytes);
-    if node.0.link.disk_low() || node.0.snapshots.free_bytes().is_ok_and(|free| free <= needed) {
-        report("free some disk space, and the server takes a new snapshot");
+    if node.inner.link.disk_low()
+        || node.inner.snapshots.free_bytes().is_ok_and(|free| free <= needed)
+    {
+        report_fault("free some disk space, and the server takes a new snapshot");
         return false;
     }
 
-    report("the server is taking a new snapshot");
+    report_fault("the server is taking a new snapshot");
     // Build the new snapshot first. Without any snapshot openraft has nothing to send, which it
     // treats as fatal.
-    if take(node, lock).await.is_none() {
-        report("taking a new snapshot failed; the server's log has the reason");
+    if take_and_announce(node, lock).await.is_none() {
+        report_fault("taking a new snapshot failed; the server's log has the reason");
         tokio::time::sleep(URGENT_RETRY_DELAY).await;
         return false;
     }
@@ -275,7 +305,7 @@ async fn replace(node: &Node, damaged: Option<SnapshotFile>, lock: &MutexGuard<'
     if let Some(file) = damaged {
         let node = node.clone();
         // If the server stops in the meantime, it detects the corruption again at its next start.
-        drop(holdfast_core::runtime::blocking(move || node.0.snapshots.discard(&file)).await);
+        drop(holdfast_core::runtime::blocking(move || node.inner.snapshots.discard(&file)).await);
     }
 
     true
@@ -285,8 +315,8 @@ async fn replace(node: &Node, damaged: Option<SnapshotFile>, lock: &MutexGuard<'
 /// space is transient. So are the reasons for abandoning an export: a snapshot that arrived from
 /// the leader in the meantime, or more concurrent writes than the export could isolate.
 pub(crate) fn is_fault(error: &SnapshotError) -> bool {
-    // The state store reports lack of disk space with its own error. In all other cases it is an
-    // operating system error.
+    // The state store has its own error for a lack of disk space. Other components report it as an
+    // operating system error, which the loop below looks for among the causes.
     let is_transient = matches!(
         error,
         SnapshotError::TooLarge
@@ -316,6 +346,7 @@ struct LogGrowth {
     /// The position of the snapshot from which log growth is measured. `None` before the first
     /// poll, `Some(None)` if there is no snapshot.
     since: Option<Option<Position>>,
+    /// The smallest size of the log since that snapshot, in bytes.
     smallest: u64,
     /// The size of the log at the previous poll.
     previous_bytes: u64,
@@ -330,7 +361,7 @@ impl LogGrowth {
     /// The log is smallest some time after a snapshot, once it has been purged. Its minimum before
     /// the node started is unknown, so its whole size at startup counts as growth. Otherwise a node
     /// that restarts frequently would never take a snapshot.
-    fn since(&mut self, snapshot: Option<Position>, bytes: u64) -> u64 {
+    fn measure_since(&mut self, snapshot: Option<Position>, bytes: u64) -> u64 {
         if self.since != Some(snapshot) {
             let smallest = if self.since.is_none() { 0 } else { bytes };
             *self = Self { since: Some(snapshot), smallest, previous_bytes: 0, latest_bytes: 0 };
@@ -357,18 +388,18 @@ mod tests {
     fn growth_is_counted_from_the_smallest_size_since_the_last_snapshot() {
         let mut growth = LogGrowth::default();
         let at = |index| Some(Position { term: 1, index });
-        assert_eq!(growth.since(None, 100), 100);
-        assert_eq!(growth.since(at(5), 150), 0);
-        assert_eq!(growth.since(at(5), 40), 0);
-        assert_eq!(growth.since(at(5), 90), 50);
-        assert_eq!(growth.since(at(9), 90), 0);
+        assert_eq!(growth.measure_since(None, 100), 100);
+        assert_eq!(growth.measure_since(at(5), 150), 0);
+        assert_eq!(growth.measure_since(at(5), 40), 0);
+        assert_eq!(growth.measure_since(at(5), 90), 50);
+        assert_eq!(growth.measure_since(at(9), 90), 0);
     }
 
     #[test]
     fn early_snapshot_needs_16_mib_of_growth_and_less_than_64_kib_since_the_previous_poll() {
         let mut growth = LogGrowth::default();
         let paused = [16_384_u64, 16_384, 16_448, 16_511].map(|kib| {
-            growth.since(None, kib * 1024);
+            growth.measure_since(None, kib * 1024);
             growth.has_paused()
         });
         assert_eq!(paused, [false, false, false, true]);
@@ -377,7 +408,7 @@ mod tests {
     #[test]
     fn log_size_at_startup_counts_as_growth() {
         let at = Some(Position { term: 1, index: 5 });
-        assert_eq!(LogGrowth::default().since(at, 100), 100);
+        assert_eq!(LogGrowth::default().measure_since(at, 100), 100);
     }
 
     #[test]

@@ -7,8 +7,12 @@ use tokio::time::Instant;
 
 /// Returns the first instant after `after` that is a multiple of `period` from `origin`.
 pub(super) fn next_aligned(origin: Instant, period: Duration, after: Instant) -> Instant {
-    let past = after.saturating_duration_since(origin).as_nanos().checked_rem(period.as_nanos());
-    after + period - Duration::from_nanos_u128(past.unwrap_or(0))
+    let past_nanos = after
+        .saturating_duration_since(origin)
+        .as_nanos()
+        .checked_rem(period.as_nanos())
+        .unwrap_or(0);
+    after + period - Duration::from_nanos_u128(past_nanos)
 }
 
 /// A timer that ticks immediately and then at multiples of a period. A late tick is never followed

@@ -1,8 +1,9 @@
 //! The network distance between the servers, and its effect on timeouts.
 //!
-//! Every timeout that detects a failed server is stated for a local network, and is extended by
-//! [`RoundTrips::extend`]. A cluster across sites therefore needs no tuning, and a local cluster
-//! fails over no later for it. Safety never depends on these times.
+//! Every timeout that detects a failed server is defined for a local network, and
+//! [`RoundTrips::extend`] extends it by the measured distance. A cluster across sites therefore
+//! needs no tuning, while a local cluster keeps its fast failover. Safety never depends on these
+//! times.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,8 +16,8 @@ use parking_lot::Mutex;
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Round-trip times up to this one count as a local network, for which no timeout is extended.
 const MAX_LOCAL_ROUND_TRIP: Duration = Duration::from_millis(25);
-/// Longer round-trip times extend no timeout further, so that a slow member cannot delay the
-/// detection of a failure without limit.
+/// Round-trip times are capped at this value, so that a slow member cannot delay the detection of a
+/// failure without limit.
 const MAX_COUNTED_ROUND_TRIP: Duration = Duration::from_millis(500);
 /// Number of round trips by which a timeout is extended. An acknowledgement is two round trips old
 /// when the next one arrives, and the retransmission of a lost packet takes two more.
@@ -50,10 +51,15 @@ impl RoundTrips {
 
     /// Returns the round-trip time to the most distant member, or zero on a local network.
     pub(crate) fn longest(&self) -> Duration {
-        let by_member = self.0.lock();
-        let longest = by_member.values().filter_map(|samples| samples.iter().min()).max().copied();
-        let longest = longest.filter(|longest| *longest > MAX_LOCAL_ROUND_TRIP);
-        longest.unwrap_or_default().min(MAX_COUNTED_ROUND_TRIP)
+        self.0
+            .lock()
+            .values()
+            .filter_map(|samples| samples.iter().min())
+            .max()
+            .copied()
+            .filter(|longest| *longest > MAX_LOCAL_ROUND_TRIP)
+            .unwrap_or_default()
+            .min(MAX_COUNTED_ROUND_TRIP)
     }
 
     /// Extends a timeout that suits a local network to the distance between the members.

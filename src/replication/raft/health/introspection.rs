@@ -8,7 +8,7 @@ use holdfast_proto::v1::{IncomingSnapshot, SnapshotProgress};
 use holdfast_state::{ClockStatus, StateMeta};
 
 use crate::raft::api::{
-    ClusterView, Hello, Member, MemberReport, MemberStatus, NodeMetrics, RaftError, Refusal,
+    ClusterView, Hello, MemberReport, MemberStatus, NodeMetrics, RaftError, Refusal,
 };
 use crate::raft::guard::upgrade;
 use crate::raft::node::Node;
@@ -19,12 +19,17 @@ impl Node {
     /// queried as well.
     pub async fn statuses(&self, all: bool) -> ClusterView {
         let mut view = self.local_view();
+        if !all {
+            return view;
+        }
 
-        let others =
-            view.members.iter_mut().filter(|status| all && status.member.id != self.0.identity.id);
-        let queries = others.map(|status| async move {
-            status.report = super::status::query(&self.0.link.peers, &status.member).await;
-        });
+        let queries = view
+            .members
+            .iter_mut()
+            .filter(|status| status.member.id != self.inner.identity.id)
+            .map(|status| async move {
+                status.report = super::status::query(&self.inner.link.peers, &status.member).await;
+            });
         futures::future::join_all(queries).await;
 
         view
@@ -32,48 +37,55 @@ impl Node {
 
     /// Returns the cluster status with only this node's own report.
     pub fn local_view(&self) -> ClusterView {
-        let (leader, members) = {
-            let metrics = self.0.link.raft.current_metrics();
+        let (leader, mut members) = {
+            let metrics = self.inner.link.raft.current_metrics();
             let membership = metrics.membership_config.membership();
             let voters: std::collections::BTreeSet<u64> = membership.voter_ids().collect();
-            let members: Vec<(Member, bool)> = membership
+            let members: Vec<MemberStatus> = membership
                 .nodes()
-                .map(|(id, member)| (member.clone(), voters.contains(id)))
+                .map(|(id, member)| MemberStatus {
+                    member: member.clone(),
+                    voter: voters.contains(id),
+                    report: Err("not asked".to_owned()),
+                })
                 .collect();
             (self.known_leader(&metrics), members)
         };
 
-        let members = members.into_iter().map(|(member, voter)| {
-            let is_own = member.id == self.0.identity.id;
-            let report = if is_own { Ok(self.report()) } else { Err("not asked".to_owned()) };
-            MemberStatus { member, voter, report }
-        });
-        let members = members.collect();
+        for status in &mut members {
+            if status.member.id == self.inner.identity.id {
+                status.report = Ok(self.report());
+            }
+        }
 
-        let state_version = self.0.applied.version();
+        let state_version = self.inner.applied.version();
         ClusterView { state_version, leader, members, rejection_reason: self.rejection_reason() }
     }
 
     /// Returns the client address of every member that this node knows, including learners.
     pub fn client_addresses(&self) -> Vec<String> {
-        let metrics = self.0.link.raft.current_metrics();
-        let members = metrics.membership_config.membership().nodes();
-        members.map(|(_, member)| member.client_address.clone()).collect()
+        let metrics = self.inner.link.raft.current_metrics();
+        metrics
+            .membership_config
+            .membership()
+            .nodes()
+            .map(|(_, member)| member.client_address.clone())
+            .collect()
     }
 
     /// Returns this node's own status report.
     pub fn report(&self) -> MemberReport {
         let lagging = !self.knows_leader() || self.is_catching_up();
-        let meta = self.0.applied.meta();
-        let metrics = self.0.link.raft.current_metrics();
-        let (settings_revision, settings_error) = self.0.settings.lock().clone();
+        let meta = self.inner.applied.meta();
+        let metrics = self.inner.link.raft.current_metrics();
+        let settings = self.inner.settings.lock().clone();
 
         MemberReport {
             lagging,
-            settings_revision,
-            settings_error,
-            root_key_trouble: self.0.root_key_trouble.lock().clone(),
-            root_key_source: *self.0.root_key_source.lock(),
+            settings_revision: settings.revision,
+            settings_error: settings.error,
+            root_key_trouble: self.inner.root_key_trouble.lock().clone(),
+            root_key_source: *self.inner.root_key_source.lock(),
             role: self.role(&metrics),
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),
@@ -81,19 +93,19 @@ impl Node {
             snapshot_index: metrics.snapshot.as_ref().map_or(0, |id| id.index),
             incoming_snapshot: self.incoming_snapshot(),
             building_snapshot: self.building_snapshot(),
-            unsealed: self.0.unsealed.load(Ordering::Relaxed),
+            unsealed: self.inner.unsealed.load(Ordering::Relaxed),
             state_digest: meta.state_digest(),
             record_count: meta.records,
             audit: meta.audit,
-            log_bytes: self.0.link.wal.disk_bytes(),
+            log_bytes: self.inner.link.wal.disk_bytes(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            supported_version: self.0.applied.supported_version,
-            divergence: self.0.divergence.lock().clone().unwrap_or_default(),
-            disk_low: self.0.link.disk_low(),
-            from_disk_copy: self.0.link.peers.disk_copy.is_copy(),
-            frozen: self.0.freezer.is_frozen(),
-            faults: self.0.faults.current().into_iter().chain(upgrade::fault(self)).collect(),
-            certificates: self.0.certificates.lock().clone(),
+            supported_version: self.inner.applied.supported_version,
+            divergence: self.inner.divergence.lock().clone().unwrap_or_default(),
+            disk_low: self.inner.link.disk_low(),
+            from_disk_copy: self.inner.link.peers.disk_copy.is_copy(),
+            frozen: self.inner.freezer.is_frozen(),
+            faults: self.inner.faults.current().into_iter().chain(upgrade::fault(self)).collect(),
+            certificates: self.inner.certificates.lock().clone(),
         }
     }
 
@@ -103,22 +115,26 @@ impl Node {
     /// # Errors
     /// Returns the address with the reason why it cannot be resolved.
     pub async fn resolve(&self, node: NodeId, peer_address: &str) -> Result<(), String> {
-        if node == self.0.identity.id {
+        if node == self.inner.identity.id {
             return Ok(());
         }
 
-        let resolved = self.0.link.peers.resolve(peer_address).await;
-        resolved.map_err(|error| error.context(peer_address).to_string())
+        self.inner
+            .link
+            .peers
+            .resolve(peer_address)
+            .await
+            .map_err(|error| error.context(peer_address).to_string())
     }
 
     /// Returns the progress of the snapshot that this node is taking, if any.
     pub fn building_snapshot(&self) -> Option<SnapshotProgress> {
-        self.0.snapshots.building()
+        self.inner.snapshots.building()
     }
 
     /// Returns the progress of the snapshot that this node is receiving from the leader, if any.
     pub fn incoming_snapshot(&self) -> Option<IncomingSnapshot> {
-        let IncomingProgress { phase, done_bytes, size_bytes } = self.0.snapshots.incoming()?;
+        let IncomingProgress { phase, done_bytes, size_bytes } = self.inner.snapshots.incoming()?;
         let phase = mirror!(phase, IncomingPhase => v1::SnapshotPhase);
         Some(IncomingSnapshot { phase: phase.into(), done_bytes, size_bytes })
     }
@@ -129,55 +145,58 @@ impl Node {
     /// Returns [`RaftError::Membership`] with the cause if the node is unreachable or a different
     /// node responds.
     pub async fn hello(&self, node: NodeId, peer_address: &str) -> Result<Hello, RaftError> {
-        if node == self.0.identity.id {
+        if node == self.inner.identity.id {
             return Ok(self.own_hello());
         }
-        self.0.link.peers.hello(node, peer_address).await
+        self.inner.link.peers.hello(node, peer_address).await
     }
 
     pub(crate) fn own_hello(&self) -> Hello {
         Hello {
-            id: self.0.identity.id,
-            incarnation: self.0.identity.incarnation,
-            last_log: self.0.link.wal.last(),
-            process_id: self.0.link.peers.process_id(),
-            supported_version: self.0.applied.supported_version,
-            from_disk_copy: self.0.link.peers.disk_copy.is_copy(),
+            id: self.inner.identity.id,
+            incarnation: self.inner.identity.incarnation,
+            last_log: self.inner.link.wal.last(),
+            process_id: self.inner.link.peers.process_id(),
+            supported_version: self.inner.applied.supported_version,
+            from_disk_copy: self.inner.link.peers.disk_copy.is_copy(),
         }
     }
 
     /// Returns the reason why the other members recently rejected this node, if they did: it was
     /// removed, or it lost its data.
     pub fn rejection_reason(&self) -> Option<String> {
-        self.0.link.peers.rejections.reason()
+        self.inner.link.peers.rejections.reason()
     }
 
-    /// Returns the applied state's metadata, with its clock advanced to the present. Its time is
-    /// the one by which the state machine would decide now.
+    /// Returns the applied state's metadata, with its clock advanced to the present. The result has
+    /// the time that the state machine would use for a command now.
     pub fn current_meta(&self) -> StateMeta {
-        let mut meta = self.0.applied.meta();
-        meta.advance_clock(self.0.link.time.reading(meta.elapsed_ms()));
+        let mut meta = self.inner.applied.meta();
+        meta.advance_clock(self.inner.link.time.reading(meta.elapsed_ms()));
         meta
     }
 
     /// Returns the number of elections in which this node was a candidate since it started.
     pub fn elections(&self) -> u64 {
-        self.0.elections.load(Ordering::Relaxed)
+        self.inner.elections.load(Ordering::Relaxed)
     }
 
     /// Returns the reason for which this node would refuse any write. Does not read the disk.
     pub fn write_refusal(&self) -> Option<Refusal> {
-        let clock = self.0.link.time.clock_is_ahead().then_some(Refusal::ClockAhead);
-        self.0.link.disk_low().then_some(Refusal::DiskLow).or(clock)
+        if self.inner.link.disk_low() {
+            return Some(Refusal::DiskLow);
+        }
+
+        self.inner.link.time.clock_is_ahead().then_some(Refusal::ClockAhead)
     }
 
     /// Returns the node's current Raft, WAL and state store values for export as metrics.
     pub fn metrics(&self) -> NodeMetrics {
-        let metrics = self.0.link.raft.current_metrics();
+        let metrics = self.inner.link.raft.current_metrics();
         let leader = self.known_leader(&metrics);
 
-        let wal = &self.0.link.wal;
-        let applied = self.0.applied.index().unwrap_or(0);
+        let wal = &self.inner.link.wal;
+        let applied = self.inner.applied.index().unwrap_or(0);
         let durable = self
             .state_store()
             .durable_position()
@@ -185,13 +204,13 @@ impl Node {
             .flatten()
             .map_or(0, |position| position.index);
 
-        let time = &self.0.link.time;
+        let time = &self.inner.link.time;
         let status = self.current_meta().clock_status();
         let clock_ahead = time.clock_is_ahead() || matches!(status, ClockStatus::Ahead(_));
         let clock_behind = time.clock_is_behind() || matches!(status, ClockStatus::Behind(_));
         #[cfg(any(test, feature = "testing"))]
         let (clock_ahead, clock_behind) = self
-            .0
+            .inner
             .link
             .staged
             .clock_off
@@ -202,7 +221,7 @@ impl Node {
             term: metrics.current_term,
             leader: leader.map_or(0, NodeId::get),
             voters: metrics.membership_config.membership().voter_ids().count() as u64,
-            is_leader: leader == Some(self.0.identity.id),
+            is_leader: leader == Some(self.inner.identity.id),
             committed_index: metrics.local_committed.as_ref().map_or(0, |id| id.index),
             applied_index: applied,
             last_log_index: metrics.last_log_index.unwrap_or(0),
@@ -213,19 +232,19 @@ impl Node {
             overlay_bytes: self.state_store().overlay_bytes(),
             state_store_lag_entries: applied.saturating_sub(durable),
             snapshot_age_ms: self
-                .0
+                .inner
                 .snapshots
                 .current()
                 .map(|file| self.millis_since(file.meta().time)),
             clock_ahead,
             clock_behind,
             clock_refuses_writes: time.clock_is_ahead(),
-            disk_low: self.0.link.disk_low(),
+            disk_low: self.inner.link.disk_low(),
         }
     }
 
     /// Returns the milliseconds elapsed since `time`, by this machine's clock.
     fn millis_since(&self, time: Timestamp) -> u64 {
-        self.0.link.time.now().as_millis().saturating_sub(time.as_millis())
+        self.inner.link.time.now().as_millis().saturating_sub(time.as_millis())
     }
 }

@@ -1,4 +1,5 @@
-//! A test that runs on demand, at most once at a time, and that callers wait for within a bound.
+//! A health test that runs on demand. Only one instance runs at a time, and callers wait for it
+//! only for a limited time.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -13,7 +14,8 @@ use tokio::time::Instant;
 
 use crate::raft::api::MemberReport;
 
-/// How long a success counts as evidence. This also limits the work that callers can cause.
+/// How long the result of a successful test is reused. This also limits the work that callers can
+/// cause.
 const REUSE_PERIOD: Duration = Duration::from_secs(2);
 /// How long a caller waits for a test that failed last time, so that a lasting fault does not slow
 /// down every status.
@@ -22,11 +24,19 @@ const RETEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The result of a test, with a human-readable error.
 pub(in crate::raft) type Outcome = Result<(), String>;
 
+/// A test that has ended.
+#[derive(Clone)]
+struct FinishedTest {
+    started: Instant,
+    outcome: Outcome,
+}
+
 #[derive(Default)]
 struct ProbeState {
     running_since: Option<Instant>,
-    /// The start and the result of the last test. A slow success is therefore never reused.
-    last: Option<(Instant, Outcome)>,
+    /// The start and the result of the last test. The reuse period counts from the start, so the
+    /// success of a slow test is never reused.
+    last: Option<FinishedTest>,
 }
 
 /// The state of one repeated test. Clones share it.
@@ -44,11 +54,15 @@ impl Probe {
     ) -> Outcome {
         let last = self.0.borrow().last.clone();
         let (timeout, late_error) = match last {
-            Some((at, Ok(()))) if at.elapsed() < REUSE_PERIOD => return Ok(()),
-            Some((_, Err(error))) => (RETEST_TIMEOUT, error),
-            Some((_, Ok(()))) | None => (timeout, format!("no response within {timeout:.1?}")),
+            Some(FinishedTest { started, outcome: Ok(()) }) if started.elapsed() < REUSE_PERIOD => {
+                return Ok(());
+            }
+            Some(FinishedTest { outcome: Err(error), .. }) => (RETEST_TIMEOUT, error),
+            Some(_) | None => (timeout, format!("no response within {timeout:.1?}")),
         };
 
+        // Start a test unless one is running. In both cases `started` ends up as the start time of
+        // the running test, which identifies that test below.
         let mut started = Instant::now();
         let is_new = self.0.send_if_modified(|state| {
             let is_idle = state.running_since.is_none();
@@ -59,16 +73,18 @@ impl Probe {
             let state = self.0.clone();
             tokio::spawn(async move {
                 let outcome = test.await;
-                let last = Some((started, outcome));
+                let last = Some(FinishedTest { started, outcome });
                 state.send_replace(ProbeState { running_since: None, last });
             });
         }
 
         let mut state = self.0.subscribe();
-        let ended = state.wait_for(|state| state.running_since != Some(started));
-        let ended = tokio::time::timeout_at(started + timeout, ended).await;
-        match ended.ok().and_then(|state| state.ok()?.last.clone()) {
-            Some((_, outcome)) => outcome,
+        let test_end = state.wait_for(|state| state.running_since != Some(started));
+        let Ok(Ok(final_state)) = tokio::time::timeout_at(started + timeout, test_end).await else {
+            return Err(late_error);
+        };
+        match &final_state.last {
+            Some(last) => last.outcome.clone(),
             None => Err(late_error),
         }
     }

@@ -1,4 +1,5 @@
-//! The evidence that a server could continue without another one, and could rejoin after a restart.
+//! Tests whether the cluster could survive the loss of a server, and whether each server could
+//! rejoin after a restart.
 //!
 //! An idle cluster proves little: it writes nothing, and its open connections outlast a new
 //! firewall rule or a wrong DNS record. On request, each member therefore opens a new connection to
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all, join3, try_join};
-use holdfast_core::faults::{Announcements, Fault, FaultKind};
+use holdfast_core::faults::{Announcement, Announcements, Fault, FaultKind};
 use holdfast_proto::peer::v1 as pb;
 use tokio::time::Instant;
 
@@ -31,13 +32,13 @@ const TEST_FILE: &str = "write-test";
 impl Node {
     /// Sets the source of further faults in checked reports. Only the first call has an effect.
     pub fn set_fault_source(&self, source: FaultSource) {
-        drop(self.0.self_check.source.set(source));
+        drop(self.inner.self_check.source.set(source));
     }
 
     /// Returns the record of the faults that were mailed, which each check exchanges with the
     /// other members.
     pub fn announcements(&self) -> &Announcements {
-        &self.0.self_check.announcements
+        &self.inner.self_check.announcements
     }
 
     /// Makes every member test itself, and returns the reports within 4.5 seconds.
@@ -48,7 +49,7 @@ impl Node {
             });
             let reports = join_all(checks).await;
 
-            *self.0.self_check.reports.lock() = reports.into_iter().collect();
+            *self.inner.self_check.reports.lock() = reports.into_iter().collect();
             self.last_check()
         })
     }
@@ -57,9 +58,10 @@ impl Node {
     pub fn last_check(&self) -> ClusterView {
         let mut view = self.local_view();
         for status in &mut view.members {
-            if status.member.id == self.0.identity.id {
+            if status.member.id == self.inner.identity.id {
                 status.report = Ok(self.checked_report());
-            } else if let Some(report) = self.0.self_check.reports.lock().get(&status.member.id) {
+            } else if let Some(report) = self.inner.self_check.reports.lock().get(&status.member.id)
+            {
                 status.report.clone_from(report);
             }
         }
@@ -67,14 +69,15 @@ impl Node {
     }
 
     async fn check_member(&self, member: &Member) -> Result<MemberReport, String> {
-        if member.id == self.0.identity.id {
+        if member.id == self.inner.identity.id {
             return Ok(self.check_self().await);
         }
 
-        let peers = &self.0.link.peers;
+        let peers = &self.inner.link.peers;
         let request = pb::StatusRequest { check: true, announcements: self.encode_announcements() };
         let check = status::call(peers, member, request, CHECK_TIMEOUT);
-        // The plain query has a shorter timeout, and so ends the wait for a dead member early.
+        // Send a plain query alongside the check. It has a shorter timeout, so it ends the wait
+        // early if the member is dead.
         let (_, (report, announcements)) = try_join(status::query(peers, member), check).await?;
 
         self.merge_announcements(announcements);
@@ -86,7 +89,8 @@ impl Node {
         &self,
         request: pb::StatusRequest,
     ) -> pb::StatusResponse {
-        // A node without a membership cannot tell whether the caller is a member.
+        // Run the check only if this node has a membership, because it could otherwise not tell
+        // whether the caller is a member.
         let (report, announcements) = if request.check && self.initialized() {
             self.merge_announcements(request.announcements);
             (self.check_self().boxed().await, self.encode_announcements())
@@ -99,43 +103,53 @@ impl Node {
     }
 
     fn encode_announcements(&self) -> Vec<pb::Announcement> {
-        let exported = self.announcements().export().into_iter();
-        exported.map(|(kind, node_id, count)| pb::Announcement { kind, node_id, count }).collect()
+        self.announcements()
+            .export()
+            .into_iter()
+            .map(|Announcement { kind, node, count }| pb::Announcement {
+                kind,
+                node_id: node,
+                count,
+            })
+            .collect()
     }
 
     fn merge_announcements(&self, announcements: Vec<pb::Announcement>) {
-        self.announcements().merge(
-            announcements
-                .into_iter()
-                .map(|announcement| (announcement.kind, announcement.node_id, announcement.count)),
-        );
+        self.announcements().merge(announcements.into_iter().map(|announcement| Announcement {
+            kind: announcement.kind,
+            node: announcement.node_id,
+            count: announcement.count,
+        }));
     }
 
     fn checked_report(&self) -> MemberReport {
         let mut report = self.report();
-        report.faults.extend(self.0.self_check.last_faults.lock().clone());
-        report.faults.extend(self.0.self_check.source.get().into_iter().flat_map(|read| read()));
+        report.faults.extend(self.inner.self_check.last_faults.lock().clone());
+        if let Some(read_faults) = self.inner.self_check.source.get() {
+            report.faults.extend(read_faults());
+        }
         report
     }
 
     async fn check_self(&self) -> MemberReport {
         let mut voters = self.local_view().members;
-        voters.retain(|status| status.voter && status.member.id != self.0.identity.id);
+        voters.retain(|status| status.voter && status.member.id != self.inner.identity.id);
 
         let connections = join_all(voters.iter().map(|status| self.test_link(&status.member)));
         let (links, disk, read) = join3(connections, self.test_disk(), self.test_read()).await;
 
-        *self.0.self_check.last_faults.lock() =
+        *self.inner.self_check.last_faults.lock() =
             links.into_iter().chain([disk, read]).flatten().collect();
         self.checked_report()
     }
 
     async fn test_link(&self, member: &Member) -> Option<Fault> {
         let id = member.id;
-        let round_trips = &self.0.link.peers.round_trips;
-        let probe = self.0.self_check.connections.lock().entry(id).or_default().clone();
+        let round_trips = &self.inner.link.peers.round_trips;
+        let probe = self.inner.self_check.connections.lock().entry(id).or_default().clone();
         let timeout = round_trips.extend(LOCAL_CONNECTION_TIMEOUT).min(TEST_TIMEOUT);
-        let connected = probe.run(timeout, connect(self.clone(), member.clone()).boxed()).await;
+        let outcome =
+            probe.run(timeout, test_new_connection(self.clone(), member.clone()).boxed()).await;
 
         let fault = match round_trips.to(id).filter(|time| *time > MAX_ROUND_TRIP) {
             Some(time) => {
@@ -143,7 +157,7 @@ impl Node {
                 Fault::new(FaultKind::TooDistant, detail)
             }
             None => {
-                let detail = format!("cannot reach {}: {}", member.peer_address, connected.err()?);
+                let detail = format!("cannot reach {}: {}", member.peer_address, outcome.err()?);
                 Fault::new(FaultKind::PeerConnection, detail)
             }
         };
@@ -151,8 +165,9 @@ impl Node {
     }
 
     async fn test_disk(&self) -> Option<Fault> {
-        // The report already shows these two reasons for which the write would fail.
-        if self.0.freezer.is_frozen() || self.0.link.disk_low() {
+        // Skip the test if the node is frozen or low on disk space. The write would fail, and the
+        // report already shows both conditions.
+        if self.inner.freezer.is_frozen() || self.inner.link.disk_low() {
             return None;
         }
 
@@ -160,41 +175,45 @@ impl Node {
         let write = async move {
             node.write_file(TEST_FILE, vec![b'\n']).await.map_err(|error| error.to_string())
         };
-        let error = self.0.self_check.disk.run(TEST_TIMEOUT, write.boxed()).await.err()?;
+        let error = self.inner.self_check.disk.run(TEST_TIMEOUT, write.boxed()).await.err()?;
         Some(Fault::new(FaultKind::DiskStalled, error))
     }
 
     async fn test_read(&self) -> Option<Fault> {
-        // The report already shows these reasons for which the read would time out.
-        if self.0.freezer.is_frozen() || !self.knows_leader() || self.is_catching_up() {
+        // Skip the test if the read would time out for a reason that the report already shows.
+        if self.inner.freezer.is_frozen() || !self.knows_leader() || self.is_catching_up() {
             return None;
         }
 
         let node = self.clone();
-        let read =
-            async move { node.read_barrier().await.map(drop).map_err(RaftError::into_reason) };
-        let error = self.0.self_check.read.run(TEST_TIMEOUT, read.boxed()).await.err()?;
+        let read = async move {
+            node.read_barrier().await.map_err(RaftError::into_reason)?;
+            Ok(())
+        };
+        let error = self.inner.self_check.read.run(TEST_TIMEOUT, read.boxed()).await.err()?;
         Some(Fault::new(FaultKind::CatchingUp, format!("a linearizable read failed: {error}")))
     }
 }
 
 /// Calls a member over a new connection, as this node would after a restart.
-async fn connect(node: Node, member: Member) -> Outcome {
-    let peers = &node.0.link.peers;
+async fn test_new_connection(node: Node, member: Member) -> Outcome {
+    let peers = &node.inner.link.peers;
     let mut client = peers.new_client(&member, TEST_TIMEOUT).map_err(RaftError::into_reason)?;
 
     let calls = async {
         client.compare(pb::CompareRequest {}).await?;
-        // The only sample so far may include a handshake, which this one does not.
+        // If the round-trip time is unknown or looks too long, measure it with a second call. An
+        // earlier sample may include the handshake of a new connection, and this call does not.
         if peers.round_trips.to(member.id).is_none_or(|time| time > MAX_ROUND_TRIP) {
-            let sent = Instant::now();
+            let sent_at = Instant::now();
             client.compare(pb::CompareRequest {}).await?;
-            peers.round_trips.record(member.id, sent.elapsed());
+            peers.round_trips.record(member.id, sent_at.elapsed());
         }
         Ok(())
     };
 
-    let ended = tokio::time::timeout(CHECK_TIMEOUT, calls).await;
-    let ended = ended.map_err(|_| format!("no response within {CHECK_TIMEOUT:.1?}"))?;
-    ended.map_err(|status: tonic::Status| status.message().to_owned())
+    tokio::time::timeout(CHECK_TIMEOUT, calls)
+        .await
+        .map_err(|_| format!("no response within {CHECK_TIMEOUT:.1?}"))?
+        .map_err(|status: tonic::Status| status.message().to_owned())
 }

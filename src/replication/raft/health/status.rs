@@ -13,13 +13,16 @@ use prost::Message as _;
 use crate::raft::api::{Member, MemberReport, MemberRole, MemberStatus, RaftError};
 use crate::raft::transport::peers::{ConnectionClass, Peers};
 
+/// The value of `Fault.peer_id` in the API for a fault that concerns no other node.
+const NO_PEER: u64 = 0;
 /// Timeout for a member's status response.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Requests a member's status report. The error is human-readable.
 pub(crate) async fn query(peers: &Peers, member: &Member) -> Result<MemberReport, String> {
     let timeout = peers.round_trips.extend(STATUS_TIMEOUT);
-    Ok(call(peers, member, pb::StatusRequest::default(), timeout).await?.0)
+    let (report, _) = call(peers, member, pb::StatusRequest::default(), timeout).await?;
+    Ok(report)
 }
 
 /// Sends a status request, and returns the member's report and announcements.
@@ -34,9 +37,10 @@ pub(in crate::raft) async fn call(
     let mut request = tonic::Request::new(request);
     request.set_timeout(timeout);
 
-    let answer = tokio::time::timeout(timeout, client.status(request)).await;
-    let answer = answer.map_err(|_| format!("no answer within {timeout:.1?}"))?;
-    let response = answer.map_err(|status| status.message().to_owned())?;
+    let response = tokio::time::timeout(timeout, client.status(request))
+        .await
+        .map_err(|_| format!("no answer within {timeout:.1?}"))?
+        .map_err(|status| status.message().to_owned())?;
 
     let pb::StatusResponse { status, certificates, announcements } = response.into_inner();
     let report = decode(&status).map_err(|error| error.to_string())?;
@@ -51,16 +55,10 @@ pub(crate) fn encode(report: &MemberReport) -> Bytes {
 /// Converts a report to the API's message, without the fields of the member's configuration.
 pub fn encode_report(report: &MemberReport) -> api::MemberStatus {
     let role = mirror!(report.role, MemberRole => v1::MemberRole);
-    let fault = |fault: &Fault| api::Fault {
-        kind: fault.kind.to_string(),
-        peer_id: fault.peer.unwrap_or(0),
-        detail: fault.detail.clone(),
-        duration_ms: u64::try_from(fault.duration.as_millis()).unwrap_or(u64::MAX),
-    };
 
     api::MemberStatus {
         reachable: true,
-        faults: report.faults.iter().map(fault).collect(),
+        faults: report.faults.iter().map(encode_fault).collect(),
         role: role.into(),
         term: report.term,
         last_log_index: report.last_log_index,
@@ -91,6 +89,16 @@ pub fn encode_report(report: &MemberReport) -> api::MemberStatus {
     }
 }
 
+/// Converts a fault to the API's message.
+fn encode_fault(fault: &Fault) -> api::Fault {
+    api::Fault {
+        kind: fault.kind.to_string(),
+        peer_id: fault.peer.unwrap_or(NO_PEER),
+        detail: fault.detail.clone(),
+        duration_ms: u64::try_from(fault.duration.as_millis()).unwrap_or(u64::MAX),
+    }
+}
+
 fn encode_node(member: &Member) -> api::NodeSpec {
     api::NodeSpec {
         node_id: member.id.get(),
@@ -101,7 +109,7 @@ fn encode_node(member: &Member) -> api::NodeSpec {
 
 /// Encodes a member's status for the API.
 pub fn encode_member(status: &MemberStatus) -> api::MemberStatus {
-    let reported = match &status.report {
+    let report_fields = match &status.report {
         Ok(report) => encode_report(report),
         Err(reason) => api::MemberStatus { error: reason.clone(), ..Default::default() },
     };
@@ -109,7 +117,7 @@ pub fn encode_member(status: &MemberStatus) -> api::MemberStatus {
         node: Some(encode_node(&status.member)),
         incarnation: status.member.incarnation.to_string(),
         voter: status.voter,
-        ..reported
+        ..report_fields
     }
 }
 
@@ -120,19 +128,13 @@ pub(in crate::raft) fn decode(
 
     let status =
         api::MemberStatus::decode(bytes).map_err(|_| WireError("status can't be decoded"))?;
-    let hash = |bytes: &[u8]| {
+    let decode_hash = |bytes: &[u8]| {
         <[u8; 32]>::try_from(bytes).map_err(|_| WireError("a hash must have 32 bytes"))
     };
     let audit = status.audit_head.as_ref().ok_or(WireError("audit_head is missing"))?;
-    let fault = |fault: &api::Fault| Fault {
-        kind: FaultKind::from_name(&fault.kind),
-        peer: Some(fault.peer_id).filter(|id| *id != 0),
-        detail: fault.detail.clone(),
-        duration: Duration::from_millis(fault.duration_ms),
-    };
 
     Ok(MemberReport {
-        faults: status.faults.iter().map(fault).collect(),
+        faults: status.faults.iter().map(decode_fault).collect(),
         role: mirror!(status.role(), v1::MemberRole => MemberRole).unwrap_or(MemberRole::Follower),
         term: status.term,
         last_log_index: status.last_log_index,
@@ -143,9 +145,9 @@ pub(in crate::raft) fn decode(
         unsealed: status.unsealed,
         root_key_source: status.root_key_source(),
         root_key_trouble: status.root_key_trouble,
-        state_digest: hash(&status.state_digest)?,
+        state_digest: decode_hash(&status.state_digest)?,
         record_count: status.record_count,
-        audit: AuditPosition { sequence: audit.sequence, hash: hash(&audit.hash)? },
+        audit: AuditPosition { sequence: audit.sequence, hash: decode_hash(&audit.hash)? },
         log_bytes: status.log_bytes,
         version: status.version.clone(),
         supported_version: StateVersion::new(status.newest_state_version),
@@ -158,4 +160,14 @@ pub(in crate::raft) fn decode(
         lagging: status.lagging,
         certificates: Vec::new(),
     })
+}
+
+/// Converts the API's message to a fault.
+fn decode_fault(fault: &api::Fault) -> Fault {
+    Fault {
+        kind: FaultKind::from_name(&fault.kind),
+        peer: Some(fault.peer_id).filter(|id| *id != NO_PEER),
+        detail: fault.detail.clone(),
+        duration: Duration::from_millis(fault.duration_ms),
+    }
 }

@@ -39,22 +39,18 @@ impl AddressBook {
     /// Returns a member's address, or `None` while its address change is uncommitted.
     pub(crate) fn address(&self, member: &Member) -> Option<String> {
         let metrics = self.metrics.current();
-        let committed = recorded(&metrics.committed_membership_config, member);
-        let last = recorded(&metrics.membership_config, member);
+        let committed = logged_address(&metrics.committed_membership_config, member);
+        let last = logged_address(&metrics.membership_config, member);
         self.known.lock().addresses.current_address(member.id, committed, last)
     }
 
     /// Waits until a node is known to have joined the cluster: it is in the committed membership,
-    /// or it is a voter. Only a committed member can become a voter, and a new leader needs the
-    /// voters before it can learn what is committed.
+    /// or it is a voter. Being a voter is sufficient, because only a committed member can become
+    /// one. Voters must be accepted, because a new leader has to reach them before it can learn
+    /// what is committed.
     pub(crate) async fn wait_until_joined(&self, node: NodeId) -> Result<(), RaftError> {
-        let has_joined = |metrics: &Metrics| {
-            metrics.committed_membership_config.get_node(&node.get()).is_some()
-                || metrics.membership_config.voter_ids().any(|voter| voter == node.get())
-        };
-
         let mut metrics = self.metrics.clone();
-        while !has_joined(&metrics.current_and_mark_seen()) {
+        while !has_joined(&metrics.current_and_mark_seen(), node) {
             metrics.changed().await?;
         }
         Ok(())
@@ -72,34 +68,40 @@ impl AddressBook {
         let committed = &metrics.committed_membership_config;
         let members = committed.nodes().map(|(_, member)| (member.id, &*member.peer_address));
 
-        let mut known = self.known.lock();
-        let updated = known.addresses.with_membership(entry(committed), members);
-        if updated != known.addresses {
-            known.addresses = updated;
-            known.written = false;
+        let mut file = self.known.lock();
+        let updated = file.addresses.with_membership(entry_index(committed), members);
+        if updated != file.addresses {
+            file.addresses = updated;
+            file.written = false;
         }
 
-        (!known.written).then(|| known.addresses.clone())
+        (!file.written).then(|| file.addresses.clone())
     }
 
     /// Records whether writing the address file succeeded. Returns true for the first of a series
     /// of failures.
     pub(crate) fn record_write_result(&self, written: bool) -> bool {
-        let mut known = self.known.lock();
-        let is_first_failure = !written && !known.failure_logged;
-        known.written = written;
-        known.failure_logged = !written;
+        let mut file = self.known.lock();
+        let is_first_failure = !written && !file.failure_logged;
+        file.written = written;
+        file.failure_logged = !written;
         is_first_failure
     }
 }
 
+/// Returns true if the node is a committed member or a voter.
+fn has_joined(metrics: &Metrics, node: NodeId) -> bool {
+    metrics.committed_membership_config.get_node(&node.get()).is_some()
+        || metrics.membership_config.voter_ids().any(|voter| voter == node.get())
+}
+
 /// Returns the log index of a membership's entry, or 0 if it has none.
-fn entry(membership: &StoredMembership) -> u64 {
+fn entry_index(membership: &StoredMembership) -> u64 {
     membership.log_id().as_ref().map_or(0, |id| id.index)
 }
 
 /// Returns the log index of a membership's entry and the member's address in that membership.
-fn recorded<'a>(membership: &'a StoredMembership, member: &'a Member) -> LoggedAddress<'a> {
+fn logged_address<'a>(membership: &'a StoredMembership, member: &'a Member) -> LoggedAddress<'a> {
     let recorded = membership.get_node(&member.id.get()).unwrap_or(member);
-    LoggedAddress { log_index: entry(membership), address: &recorded.peer_address }
+    LoggedAddress { log_index: entry_index(membership), address: &recorded.peer_address }
 }

@@ -13,12 +13,12 @@ impl Node {
     /// # Errors
     /// Fails if the node has been in a cluster before.
     pub async fn initialize(&self, members: Vec<Member>) -> Result<(), RaftError> {
-        self.0.link.raft.initialize(members).await
+        self.inner.link.raft.initialize(members).await
     }
 
     async fn change(&self, change: Change) -> Result<Position, RaftError> {
         self.check_running()?;
-        self.0.link.change(change).await?.position.ok_or(RaftError::OutcomeUnknown)
+        self.inner.link.change(change).await?.position.ok_or(RaftError::OutcomeUnknown)
     }
 
     /// Adds a learner, and returns the position of the membership entry.
@@ -40,6 +40,6 @@ impl Node {
     /// Transfers leadership to `to`, or else to the most up-to-date voter, and returns the new
     /// leader.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
-        self.0.link.change(Change::Transfer(to)).await?.leader.ok_or(RaftError::OutcomeUnknown)
+        self.inner.link.change(Change::Transfer(to)).await?.leader.ok_or(RaftError::OutcomeUnknown)
     }
 }

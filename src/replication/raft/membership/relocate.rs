@@ -28,94 +28,100 @@ impl LeaderLink {
             return refuse(format!("an address of node {id} is not host:port"));
         }
 
-        let (known, log_id, term) = {
+        let (old_member, log_id, term) = {
             let metrics = self.raft.current_metrics();
             let committed = &metrics.committed_membership_config;
             // A new leader may not know yet that the entry which added the member is committed.
+            // Return a retryable error instead of refusing the member.
             let is_added = metrics.membership_config.get_node(&id.get()).is_some();
             if is_added && committed.get_node(&id.get()).is_none() {
                 return Err(RaftError::NoLeader);
             }
             (committed.get_node(&id.get()).cloned(), *committed.log_id(), metrics.current_term)
         };
-        let known = known.filter(|known| known.incarnation == member.incarnation);
-        let (Some(known), Some(log_id)) = (known, log_id) else {
+        let old_member =
+            old_member.filter(|old_member| old_member.incarnation == member.incarnation);
+        let (Some(old_member), Some(log_id)) = (old_member, log_id) else {
             return refuse(format!("node {id} is not a member"));
         };
 
-        let moved = known.peer_address != *new;
-        if known == member {
+        let has_moved = old_member.peer_address != *new;
+        if old_member == member {
             let overridden = self.peers.book().and_then(|book| book.address_override(id, new));
-            return match overridden.filter(|_| id != self.id()) {
-                Some(overridden) => refuse(format!(
+            if let Some(overridden) = overridden
+                && id != self.id()
+            {
+                return refuse(format!(
                     "node {id} is called at {overridden}, as `holdfast server set-address` said \
                      here, and not at {new}"
-                )),
-                None => Ok(log_id),
-            };
+                ));
+            }
+            return Ok(log_id);
         }
 
-        if moved {
-            self.check_moved(&known, &member, term).await?;
+        if has_moved {
+            self.check_moved(&old_member, &member, term).await?;
         }
 
         let _one_at_a_time = self.membership_lock.lock().await;
         let is_unchanged = {
             let metrics = self.raft.current_metrics();
-            metrics.membership_config.get_node(&id.get()) == Some(&known)
+            metrics.membership_config.get_node(&id.get()) == Some(&old_member)
         };
         if !is_unchanged {
             return refuse(format!("node {id} was changed meanwhile"));
         }
         self.check_membership_size(&member)?;
 
-        // The member is not contacted at any address until this change is committed, unless an
-        // administrator has set an address override.
+        // A member that has moved is not contacted at any address until this change is committed,
+        // so the majority must be possible without it. The exceptions are this node itself and a
+        // member for which an administrator has set an address override.
         let overridden =
-            self.peers.book().and_then(|book| book.address_override(id, &known.peer_address));
-        let excluded = moved && id != self.id() && overridden.is_none();
+            self.peers.book().and_then(|book| book.address_override(id, &old_member.peer_address));
+        let is_excluded = has_moved && id != self.id() && overridden.is_none();
         self.check_majority(|_, answering| {
-            answering.retain(|responder| !excluded || *responder != id.get());
+            answering.retain(|responder| !is_excluded || *responder != id.get());
         })
         .await?;
 
-        let from = &known.peer_address;
+        let from = &old_member.peer_address;
         let to = new.clone();
         let change = MembershipChange::SetNodes(BTreeMap::from([(id.get(), member)]));
-        let changed = self.raft.change_members(change).await?;
+        let new_log_id = self.raft.change_members(change).await?;
 
         tracing::info!(node = id.get(), from, to, "the address of a member was changed");
-        Ok(changed)
+        Ok(new_log_id)
     }
 
     /// Rejects a new address if the member does not respond there, if its log there lacks
     /// acknowledged entries, or if a different process still responds at the old address.
     async fn check_moved(
         &self,
-        known: &Member,
+        old_member: &Member,
         member: &Member,
         term: u64,
     ) -> Result<(), RaftError> {
         let id = member.id;
-        let old = &known.peer_address;
+        let old = &old_member.peer_address;
         let new = &member.peer_address;
 
         let is_this_node = id == self.id();
         let process = if is_this_node {
             self.peers.process_id()
         } else {
-            let hello = self.peers.handshake_at(new, member, term).await;
-            let hello = hello.map_err(|reason| {
+            let hello = self.peers.handshake_at(new, member, term).await.map_err(|reason| {
                 RaftError::Membership(format!(
                     "it can't take the place of node {id} at {new}: {reason}"
                 ))
             })?;
 
-            // The handshake has just verified the entries that the member acknowledged in this
-            // term, if there are any.
-            let compared = self.peers.acknowledged(id, term).is_some();
-            let vouched = self.peers.book().and_then(|book| book.address_override(id, old));
-            let log_is_complete = compared || vouched.as_ref() == Some(new);
+            // The member's log is known to be complete in two cases. If the member has acknowledged
+            // entries in this term, the handshake has just verified that it still has them. An
+            // administrator's override to the new address also vouches for it. Otherwise, compare
+            // the log with this leader's.
+            let is_compared = self.peers.acknowledged(id, term).is_some();
+            let vouched_address = self.peers.book().and_then(|book| book.address_override(id, old));
+            let log_is_complete = is_compared || vouched_address.as_ref() == Some(new);
             if !log_is_complete
                 && !has_earlier_terms(&self.wal, hello.last_log, term).map_err(stopped)?
             {
@@ -133,9 +139,10 @@ impl LeaderLink {
         let overridden = self.peers.book().and_then(|book| book.address_override(id, old));
         for address in [Some(old.clone()), overridden].into_iter().flatten() {
             let Ok(hello) = self.peers.hello(id, &address).await else { continue };
-            // Otherwise this is an alias of the new address, or a new server with an empty data
-            // directory.
-            if hello.process_id != process && hello.incarnation == known.incarnation {
+            // Refuse only if a second process runs on the same data directory. The same process id
+            // means that the old address is an alias of the new one. Another incarnation means a
+            // new server with an empty data directory.
+            if hello.process_id != process && hello.incarnation == old_member.incarnation {
                 return Err(RaftError::Membership(format!(
                     "node {id} answers at {address} too: two servers have one data directory"
                 )));
@@ -147,14 +154,17 @@ impl LeaderLink {
 }
 
 /// Returns true if a log that ends at `last` contains every entry that this leader of `term` had
-/// when it was elected. It is unknown what a member that has been offline since before the election
-/// had acknowledged, but it cannot be more than those entries.
+/// when it was elected. This check is for a member that has been offline since before the election.
+/// The leader does not know what that member had acknowledged, so it requires all entries of
+/// earlier terms.
 fn has_earlier_terms(wal: &Wal, last: Option<Position>, term: u64) -> Result<bool, WalError> {
     let Some(next) = last.map(|last| last.index.saturating_add(1)) else { return Ok(false) };
     if wal.purged().is_some_and(|purged| purged.index >= next) {
         return Ok(false);
     }
 
+    // Look at the first entry that the member lacks. If it is of this term, the member has all
+    // entries of earlier terms.
     let missing = wal.read(next, next.saturating_add(1), 1)?;
     Ok(missing.first().is_none_or(|entry| entry.id.term == term))
 }

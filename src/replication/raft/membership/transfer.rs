@@ -31,14 +31,15 @@ impl LeaderLink {
 
         let mut leadership = self.raft.watch_leadership();
         let own_id = self.id().get();
-        let taken_over = async {
+        let takeover = async {
             loop {
                 let leader = leadership.current_and_mark_seen().current_leader;
                 if let Some(leader) = leader.filter(|leader| *leader != own_id) {
                     return Ok(NodeId::new(leader));
                 }
 
-                // If all servers stop at once, no voter is left to take over.
+                // Fail early if no target responds any more, as happens when all servers stop at
+                // once.
                 if leader == Some(own_id) {
                     self.transfer_target(to)?;
                 }
@@ -47,7 +48,7 @@ impl LeaderLink {
         };
 
         let leader =
-            tokio::time::timeout(self.peers.round_trips.extend(TRANSFER_TIMEOUT), taken_over)
+            tokio::time::timeout(self.peers.round_trips.extend(TRANSFER_TIMEOUT), takeover)
                 .await
                 .map_err(|_| RaftError::Membership(format!("node {target} did not take over")))??;
         Ok(ChangeOutcome { position: None, leader: Some(leader) })
@@ -76,13 +77,16 @@ impl LeaderLink {
             };
         }
 
-        let replication = metrics.replication.iter().flatten();
-        let best =
-            replication.filter(|(id, _)| answering.contains(*id)).max_by_key(|(id, matched)| {
+        metrics
+            .replication
+            .iter()
+            .flatten()
+            .filter(|(id, _)| answering.contains(*id))
+            .max_by_key(|(id, matched)| {
                 let round_trip = self.peers.round_trips.to(NodeId::new(**id));
                 (matched.map(|log_id| log_id.index), round_trip.map(Reverse))
-            });
-        best.map(|(id, _)| NodeId::new(*id))
+            })
+            .map(|(id, _)| NodeId::new(*id))
             .ok_or_else(|| RaftError::Membership("no other voter answers".into()))
     }
 }

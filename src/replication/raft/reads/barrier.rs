@@ -51,9 +51,9 @@ impl ReadBarrier {
     /// Returns a log position that covers every write acknowledged before this call.
     pub(crate) async fn read_index(&self) -> Result<Position, RaftError> {
         let (sender, receiver) = oneshot::channel();
-        let stopped = || RaftError::Stopped("the read index task has stopped".into());
-        self.queue.send(sender).await.map_err(|_| stopped())?;
-        receiver.await.map_err(|_| stopped())?
+        let stopped_error = || RaftError::Stopped("the read index task has stopped".into());
+        self.queue.send(sender).await.map_err(|_| stopped_error())?;
+        receiver.await.map_err(|_| stopped_error())?
     }
 }
 

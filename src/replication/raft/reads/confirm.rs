@@ -30,6 +30,13 @@ struct AcceptedRequest {
     sent: LogicalTime,
 }
 
+impl AcceptedRequest {
+    /// Returns true if the request belongs to `term` and was sent after `read_began`.
+    fn confirms(self, term: u64, read_began: LogicalTime) -> bool {
+        self.term == term && self.sent > read_began
+    }
+}
+
 /// For each member, the term and send time of the newest request that it has accepted from this
 /// node.
 #[derive(Debug, Default)]
@@ -55,16 +62,24 @@ impl Confirmations {
         read_began: LogicalTime,
         voters: &[BTreeSet<u64>],
     ) {
-        let is_recent =
-            |request: &AcceptedRequest| request.term == term && request.sent > read_began;
-        let is_quorum = |by_member: &BTreeMap<u64, AcceptedRequest>| {
-            let confirms =
-                |id: &&u64| **id == own_id.get() || by_member.get(id).is_some_and(is_recent);
-            voters.iter().all(|voters| voters.iter().filter(confirms).count() > voters.len() / 2)
-        };
+        let mut accepted_requests = self.0.subscribe();
+        let quorum = accepted_requests.wait_for(|by_member| {
+            voters.iter().all(|voters| {
+                let confirmations = voters
+                    .iter()
+                    .filter(|id| {
+                        **id == own_id.get()
+                            || by_member
+                                .get(*id)
+                                .is_some_and(|request| request.confirms(term, read_began))
+                    })
+                    .count();
+                confirmations > voters.len() / 2
+            })
+        });
 
         // This cannot fail, because `self` holds the sender.
-        drop(self.0.subscribe().wait_for(is_quorum).await);
+        drop(quorum.await);
     }
 }
 

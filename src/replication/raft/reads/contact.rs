@@ -22,6 +22,9 @@ use crate::raft::transport::link::READ_TIMEOUT;
 /// leader and refuses everything except stale reads, because its grants may be outdated.
 pub const QUORUM_FRESHNESS_WINDOW: Duration = Duration::from_secs(1);
 
+/// The value of an acknowledgement time before the first acknowledgement.
+const NEVER_ACKED: u64 = 0;
+
 /// A leader's commit index, with the time at which a quorum had last acknowledged that leader.
 #[derive(Debug, Clone, Copy)]
 struct ConfirmedCommit {
@@ -30,10 +33,11 @@ struct ConfirmedCommit {
     at: Duration,
 }
 
-/// Tracks the last time at which everything that was committed then is now applied on this node.
+/// Tracks how recent the applied state is: the latest time whose committed entries have all been
+/// applied on this node.
 ///
-/// Only the oldest unapplied and the newest commit are kept. The result can therefore be too old by
-/// up to the node's lag, but is never too recent.
+/// Only two commits are kept: the oldest unapplied one and the newest one. The tracked time can
+/// therefore be too early by up to the node's lag, but is never too late.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyProgress {
     current_at: Option<Duration>,
@@ -51,24 +55,27 @@ impl ApplyProgress {
     /// Returns the time as of which a state at `applied_index` is current, or `None` if it has not
     /// reached any recorded commit.
     fn advance(&mut self, applied_index: u64) -> Option<Duration> {
+        // Clear each slot whose commit has been applied, and advance to that commit's time.
         for slot in [&mut self.oldest_unapplied, &mut self.newest] {
-            let applied = slot.take_if(|commit| commit.index <= applied_index);
-            self.current_at = self.current_at.max(applied.map(|commit| commit.at));
+            if let Some(commit) = slot.take_if(|commit| commit.index <= applied_index) {
+                self.current_at = self.current_at.max(Some(commit.at));
+            }
         }
         self.current_at
     }
 }
 
-/// Advances `last_ack_ms` to `acked_at`, the time since the node started. The value 0 means never.
+/// Advances `last_ack_ms` to `acked_at`, the time since the node started. The stored value is at
+/// least 1, because 0 is [`NEVER_ACKED`].
 fn record_ack(last_ack_ms: &AtomicU64, acked_at: Duration) {
-    let acked_at = u64::try_from(acked_at.as_millis()).unwrap_or(u64::MAX);
-    last_ack_ms.fetch_max(acked_at.max(1), Ordering::Relaxed);
+    let acked_ms = u64::try_from(acked_at.as_millis()).unwrap_or(u64::MAX);
+    last_ack_ms.fetch_max(acked_ms.max(1), Ordering::Relaxed);
 }
 
 impl Node {
     /// Extends a timeout that suits a local network to the measured distance between the members.
     pub fn extend_for_distance(&self, local_timeout: Duration) -> Duration {
-        self.0.link.peers.round_trips.extend(local_timeout)
+        self.inner.link.peers.round_trips.extend(local_timeout)
     }
 
     /// Returns [`QUORUM_FRESHNESS_WINDOW`] for the measured distance between the members.
@@ -81,38 +88,40 @@ impl Node {
     pub(crate) fn record_leader_contact(&self, age: Option<Duration>, committed: Option<u64>) {
         // A leader that no quorum has acknowledged yet is not trusted.
         let Some(age) = age else { return };
-        let Some(acked_at) = self.0.started.elapsed().checked_sub(age) else { return };
+        let Some(acked_at) = self.inner.started.elapsed().checked_sub(age) else { return };
 
         if let Some(index) = committed {
             let commit = ConfirmedCommit { index, at: acked_at };
             let applied = self.applied_index();
-            self.0.apply_progress.lock().record(commit, applied);
+            self.inner.apply_progress.lock().record(commit, applied);
         }
 
-        record_ack(&self.0.last_quorum_ack_ms, acked_at);
+        record_ack(&self.inner.last_quorum_ack_ms, acked_at);
     }
 
     fn quorum_ack_age(&self, metrics: &Metrics) -> Duration {
         #[cfg(any(test, feature = "testing"))]
-        if let Some(age) = *self.0.link.staged.age.lock() {
+        if let Some(age) = *self.inner.link.staged.age.lock() {
             return age;
         }
 
         if metrics.current_leader == Some(metrics.id) {
             let age = quorum_age(metrics).unwrap_or(Duration::MAX);
-            if let Some(acked_at) = self.0.started.elapsed().checked_sub(age) {
-                record_ack(&self.0.last_own_quorum_ack_ms, acked_at);
+            if let Some(acked_at) = self.inner.started.elapsed().checked_sub(age) {
+                record_ack(&self.inner.last_own_quorum_ack_ms, acked_at);
             }
             return age;
         }
 
-        self.time_since_ack(&self.0.last_quorum_ack_ms)
+        self.time_since_ack(&self.inner.last_quorum_ack_ms)
     }
 
     fn time_since_ack(&self, last_ack_ms: &AtomicU64) -> Duration {
         match last_ack_ms.load(Ordering::Relaxed) {
-            0 => Duration::MAX,
-            acked_ms => self.0.started.elapsed().saturating_sub(Duration::from_millis(acked_ms)),
+            NEVER_ACKED => Duration::MAX,
+            acked_ms => {
+                self.inner.started.elapsed().saturating_sub(Duration::from_millis(acked_ms))
+            }
         }
     }
 
@@ -122,13 +131,13 @@ impl Node {
     /// role.
     pub fn time_since_quorum_contact(&self) -> Duration {
         #[cfg(any(test, feature = "testing"))]
-        if let Some(age) = *self.0.link.staged.age.lock() {
+        if let Some(age) = *self.inner.link.staged.age.lock() {
             return age;
         }
 
         let in_this_role = self.freshness().age;
-        let as_follower = self.time_since_ack(&self.0.last_quorum_ack_ms);
-        in_this_role.min(as_follower).min(self.time_since_ack(&self.0.last_own_quorum_ack_ms))
+        let as_follower = self.time_since_ack(&self.inner.last_quorum_ack_ms);
+        in_this_role.min(as_follower).min(self.time_since_ack(&self.inner.last_own_quorum_ack_ms))
     }
 
     /// Returns true if the applied state trails the leader's commits by so much that a read or a
@@ -138,22 +147,22 @@ impl Node {
     }
 
     fn applied_index(&self) -> u64 {
-        self.0.applied.index().unwrap_or(0)
+        self.inner.applied.index().unwrap_or(0)
     }
 
     /// Returns how much older the applied state is than the last contact with a quorum. The lag is
     /// close to [`Duration::MAX`] if the node has contact, but has not caught up since it started.
     pub fn apply_lag(&self) -> Duration {
         #[cfg(any(test, feature = "testing"))]
-        if let Some(lag) = *self.0.link.staged.apply_lag.lock() {
+        if let Some(lag) = *self.inner.link.staged.apply_lag.lock() {
             return lag;
         }
 
-        let applied_term = self.0.applied.meta().position.map(|position| position.term);
+        let applied_term = self.inner.applied.meta().position.map(|position| position.term);
         let contact_age = {
-            let metrics = self.0.link.raft.current_metrics();
-            // A leader that has applied an entry of its own term has applied all earlier terms, and
-            // it acknowledges no write before applying it.
+            let metrics = self.inner.link.raft.current_metrics();
+            // A leader has no lag once it has applied an entry of its own term. It has then applied
+            // all entries of earlier terms, and it applies every new write before acknowledging it.
             if metrics.current_leader == Some(metrics.id)
                 && applied_term == Some(metrics.current_term)
             {
@@ -163,9 +172,11 @@ impl Node {
         };
 
         let applied_index = self.applied_index();
-        let current_at = self.0.apply_progress.lock().advance(applied_index);
-        let state_age =
-            current_at.map_or(Duration::MAX, |at| self.0.started.elapsed().saturating_sub(at));
+        let current_at = self.inner.apply_progress.lock().advance(applied_index);
+        let state_age = match current_at {
+            Some(current_at) => self.inner.started.elapsed().saturating_sub(current_at),
+            None => Duration::MAX,
+        };
         state_age.saturating_sub(contact_age)
     }
 
@@ -173,19 +184,19 @@ impl Node {
     /// be older than that contact: see [`Self::apply_lag`].
     pub fn freshness(&self) -> Freshness {
         let applied_index = self.applied_index();
-        let age = self.quorum_ack_age(&self.0.link.raft.current_metrics());
+        let age = self.quorum_ack_age(&self.inner.link.raft.current_metrics());
         Freshness { applied_index, age }
     }
 
     /// Returns true if there is a leader that a quorum has recently acknowledged.
     pub fn knows_leader(&self) -> bool {
-        self.known_leader(&self.0.link.raft.current_metrics()).is_some()
+        self.known_leader(&self.inner.link.raft.current_metrics()).is_some()
     }
 
     /// Waits until the leader changes, or until the last quorum acknowledgement is no longer
     /// fresh. Returns immediately if there is no leader.
     pub async fn wait_for_leader_change(&self) {
-        let mut leadership = self.0.link.raft.watch_leadership();
+        let mut leadership = self.inner.link.raft.watch_leadership();
         if leadership.current_and_mark_seen().current_leader.is_some() {
             let remaining = self.freshness_window().saturating_sub(self.freshness().age);
             // A stopped Raft instance is treated like any other change.

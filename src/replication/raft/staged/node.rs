@@ -11,17 +11,17 @@ use crate::raft::node::Node;
 impl Node {
     /// Enables the test hooks of this node, and returns them.
     pub fn staged(&self) -> &TestHooks {
-        self.0.link.staged.enabled.store(true, Ordering::Relaxed);
-        &self.0.link.staged
+        self.inner.link.staged.enabled.store(true, Ordering::Relaxed);
+        &self.inner.link.staged
     }
 
     /// Adds a learner without contacting it first.
     pub async fn add_learner_directly(&self, member: Member) {
-        self.0.link.raft.add_learner(member).await.unwrap();
+        self.inner.link.raft.add_learner(member).await.unwrap();
     }
 
     /// Commits a command of another client, bypassing the test hooks.
     pub async fn commit_directly(&self, command: &Command) -> Applied {
-        self.0.link.commit(command).await
+        self.inner.link.commit(command).await
     }
 }

@@ -30,7 +30,8 @@ pub trait Dial: Send + Sync + 'static {
     /// Replaces the certificate and CA used for new connections to other nodes.
     fn renew(&self, _authority: Authority, _certificate: tls::Identity) {}
 
-    /// Waits until the host of `host:port` has an address, which can take longer than a call may.
+    /// Waits until the host name in `host:port` is resolved. Resolving can take longer than the
+    /// timeout of a call.
     fn resolve<'a>(&'a self, _address: &'a str) -> BoxFuture<'a, Result<(), ConnectError>> {
         std::future::ready(Ok(())).boxed()
     }
@@ -42,16 +43,22 @@ pub trait Dial: Send + Sync + 'static {
 /// Dialler for TLS over TCP, which verifies that the remote end is the intended node.
 pub(crate) struct TlsDial {
     cluster: ClusterId,
-    credentials: Arc<RwLock<(Authority, tls::Identity)>>,
+    credentials: Arc<RwLock<Credentials>>,
+}
+
+/// The CA that a node trusts, and the certificate that it presents.
+struct Credentials {
+    authority: Authority,
+    certificate: tls::Identity,
 }
 
 impl TlsDial {
     pub(crate) fn new(identity: Identity, files: &PeerTls) -> Result<Self, TlsError> {
         let authority = Authority::from_pem_file("tls.node_ca", &files.node_ca)?;
         let certificate = tls::Identity::load(&files.cert, &files.key)?;
-        certificate.expect(identity.cluster, &Actor::Node(identity.id))?;
+        certificate.check_name(identity.cluster, &Actor::Node(identity.id))?;
 
-        let credentials = Arc::new(RwLock::new((authority, certificate)));
+        let credentials = Arc::new(RwLock::new(Credentials { authority, certificate }));
         Ok(Self { cluster: identity.cluster, credentials })
     }
 }
@@ -65,28 +72,34 @@ impl Dial for TlsDial {
     ) -> Result<Channel, RaftError> {
         let credentials = Arc::clone(&self.credentials);
         let cluster = self.cluster;
-        let config = move || {
+        let build_config = move || {
             let credentials = credentials.read();
-            let (authority, certificate) = &*credentials;
+            let Credentials { authority, certificate } = &*credentials;
             tls::peer_client_config(authority, certificate, cluster, to).map_err(io::Error::other)
         };
 
         Ok(endpoint
-            .connect_with_connector_lazy(tls::Connector::with_config_factory(config, within)))
+            .connect_with_connector_lazy(tls::Connector::with_config_factory(build_config, within)))
     }
 
     fn renew(&self, authority: Authority, certificate: tls::Identity) {
-        *self.credentials.write() = (authority, certificate);
+        *self.credentials.write() = Credentials { authority, certificate };
     }
 
     fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<(), ConnectError>> {
-        net::resolve(net::host_of(address)).map(|resolved| resolved.map(drop)).boxed()
+        Box::pin(async move {
+            net::resolve(net::host_of(address)).await?;
+            Ok(())
+        })
     }
 
     fn probe<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-            net::connect(net::host_of(address), port.ok_or(io::ErrorKind::InvalidInput)?).await?;
+            let port = address
+                .rsplit_once(':')
+                .and_then(|(_, port)| port.parse().ok())
+                .ok_or(io::ErrorKind::InvalidInput)?;
+            net::connect(net::host_of(address), port).await?;
             Ok(())
         })
     }

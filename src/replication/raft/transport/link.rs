@@ -141,8 +141,8 @@ impl LeaderLink {
 
         let reading = self.time.reading(self.applied.elapsed_ms());
         let command = codec::with_clock_reading(&command, reading);
-        // Openraft treats a failed append as fatal, and another node may forward a command of any
-        // size.
+        // Check the size here, because another node may forward a command of any size. An oversized
+        // entry would make the append fail, which openraft treats as fatal.
         if command.len() > MAX_ENTRY_BYTES {
             return Err(AttemptError::Final(RaftError::Refused(Refusal::TooLarge)));
         }
@@ -163,26 +163,33 @@ impl LeaderLink {
         command: Bytes,
     ) -> Result<Applied, pb::ForwardError> {
         use pb::forward_error::Kind;
-        let refuse = |kind: Kind, message: String| pb::ForwardError {
+
+        let error = match self.propose_here(command).await {
+            Ok(applied) => return Ok(applied),
+            Err(AttemptError::NotProposed) => {
+                self.forward_error(Kind::NotLeader, "this node does not lead".into())
+            }
+            Err(AttemptError::Unknown) => self.forward_error(Kind::OutcomeUnknown, String::new()),
+            Err(AttemptError::Final(RaftError::Refused(refusal))) => {
+                let error = self.forward_error(Kind::Refused, refusal.to_string());
+                let (refusal, old_member) = refusal_to_wire(refusal);
+                pb::ForwardError { refusal: refusal.into(), old_member, ..error }
+            }
+            Err(AttemptError::Final(error)) => {
+                self.forward_error(Kind::OutcomeUnknown, error.to_string())
+            }
+        };
+        Err(error)
+    }
+
+    /// Returns an error for a forwarded command, which names the leader that this node knows.
+    fn forward_error(&self, kind: pb::forward_error::Kind, message: String) -> pb::ForwardError {
+        pb::ForwardError {
             kind: kind.into(),
             leader_id: self.leader().map_or(0, |leader| leader.id.get()),
             message,
             refusal: pb::forward_error::Refusal::Unspecified.into(),
             old_member: 0,
-        };
-
-        match self.propose_here(command).await {
-            Ok(applied) => Ok(applied),
-            Err(AttemptError::NotProposed) => {
-                Err(refuse(Kind::NotLeader, "this node does not lead".into()))
-            }
-            Err(AttemptError::Unknown) => Err(refuse(Kind::OutcomeUnknown, String::new())),
-            Err(AttemptError::Final(RaftError::Refused(refusal))) => {
-                let error = refuse(Kind::Refused, refusal.to_string());
-                let (refusal, old_member) = refusal_to_wire(refusal);
-                Err(pb::ForwardError { refusal: refusal.into(), old_member, ..error })
-            }
-            Err(AttemptError::Final(error)) => Err(refuse(Kind::OutcomeUnknown, error.to_string())),
         }
     }
 
@@ -205,8 +212,11 @@ impl LeaderLink {
                     .client(&leader, ConnectionClass::Forward)
                     .map_err(AttemptError::Final)?;
 
-                let call = client.read_index(pb::ReadIndexRequest {});
-                let response = call.await.map_err(|_| AttemptError::NotProposed)?.into_inner();
+                let response = client
+                    .read_index(pb::ReadIndexRequest {})
+                    .await
+                    .map_err(|_| AttemptError::NotProposed)?
+                    .into_inner();
                 let id = response.log_id.ok_or(AttemptError::NotProposed)?;
                 Ok(position(&log_id_from_wire(id)))
             }
@@ -226,14 +236,14 @@ impl LeaderLink {
 
         let voters =
             self.raft.current_metrics().membership_config.membership().get_joint_config().clone();
-        let confirmed =
+        let confirmation =
             self.peers.confirmations.wait_for_quorum(self.id(), read.term, read_began, &voters);
 
         // After a timeout the read starts again, because the set of voters may have changed by
         // then.
         let timeout = self.peers.round_trips.extend(self.raft.heartbeat_interval());
-        let confirmed = tokio::time::timeout(timeout, confirmed).await;
-        confirmed.map(|()| read).map_err(|_| AttemptError::NotProposed)
+        tokio::time::timeout(timeout, confirmation).await.map_err(|_| AttemptError::NotProposed)?;
+        Ok(read)
     }
 
     /// Returns a log position that covers all previously committed entries, or `None` if this node
@@ -260,13 +270,14 @@ impl LeaderLink {
         let mut maybe_proposed = false;
         let mut disk_stalled = self.disk_stalled.subscribe();
         loop {
-            // Fail fast, because another server can serve the request immediately.
+            // While this node's disk is stalled, fail at once, because another server can serve the
+            // request immediately.
             if *disk_stalled.borrow_and_update() {
                 return Ok(RetryOutcome::Failed { error: RaftError::NoLeader, maybe_proposed });
             }
 
-            // Mark the current value as seen. Otherwise a proposal without a leader would retry
-            // without any delay.
+            // Mark the current leadership as seen. Otherwise `changed_within` below would return
+            // immediately, and a proposal without a leader would be retried without any delay.
             let mut leadership = self.raft.watch_leadership();
             leadership.current_and_mark_seen();
             let leader = self.leader_id();
@@ -313,7 +324,8 @@ impl LeaderLink {
             }
 
             if leadership.changed().await.is_err() {
-                // Openraft has stopped, which the attempt itself reports.
+                // Openraft has stopped. The attempt that runs concurrently in `retry` reports that
+                // error, so this future never completes.
                 std::future::pending::<()>().await;
             }
         }

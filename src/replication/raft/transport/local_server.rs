@@ -21,8 +21,9 @@ use crate::storage::layout::{DataDir, ExpectedIdentity};
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a call with all its attempts.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum delay between two attempts, in milliseconds. The delay is random and longer than a round
-/// trip between sites, so that servers which refuse each other's freezes stop colliding.
+/// Maximum delay between two attempts, in milliseconds. Two servers that try to freeze at the same
+/// time refuse each other. A random delay that can exceed a round trip between sites keeps their
+/// retries from colliding again.
 const MAX_RETRY_DELAY_MS: u64 = 1500;
 
 /// A connection to the server on this host.
@@ -40,17 +41,19 @@ impl LocalServer {
     ) -> Result<Self, LocalServerError> {
         let &NodeOptions { cluster, id, .. } = options;
         let expected = ExpectedIdentity { cluster, node: id };
-        let directory = DataDir::identity_of(&StdFs.into(), &options.data_dir, expected);
-        let incarnation = directory.map_err(StartError::from)?.incarnation;
+        let incarnation = DataDir::identity_of(&StdFs.into(), &options.data_dir, expected)
+            .map_err(StartError::from)?
+            .incarnation;
         let identity = Identity { cluster, id, incarnation };
 
         let dial = TlsDial::new(identity, &options.tls).map_err(StartError::from)?;
         let member =
             Member { id, peer_address: address, client_address: String::new(), incarnation };
-        // Only a bulk connection survives the pauses of a busy host.
-        Ok(Self(
-            Peers::new(identity, Arc::new(dial), clock).client(&member, ConnectionClass::Bulk)?,
-        ))
+        // Use a bulk connection, because it is the only class that stays open when a busy host
+        // pauses.
+        let client =
+            Peers::new(identity, Arc::new(dial), clock).client(&member, ConnectionClass::Bulk)?;
+        Ok(Self(client))
     }
 
     /// Freezes the server for up to `at_most`, or thaws it if `at_most` is `None`. Returns whether
@@ -58,14 +61,16 @@ impl LocalServer {
     /// another server thaws.
     pub async fn freeze(&self, at_most: Option<Duration>) -> Result<bool, LocalServerError> {
         let request = pb::FreezeRequest { at_most_ms: encode_duration(at_most) };
-        let call = || async move { self.0.clone().freeze(request).await };
-        Ok(retry(call, |code| code != Code::PermissionDenied).await?.was_frozen)
+        let send_freeze = || async move { self.0.clone().freeze(request).await };
+        let response = retry(send_freeze, |code| code != Code::PermissionDenied).await?;
+        Ok(response.was_frozen)
     }
 
     /// Compares the voters' logs, and continues from the newest one if `confirmed`.
     pub async fn resume(&self, confirmed: bool) -> Result<pb::ResumeResponse, LocalServerError> {
-        let call = || async move { self.0.clone().resume(pb::ResumeRequest { confirmed }).await };
-        retry(call, |code| code == Code::Unavailable).await
+        let send_resume =
+            || async move { self.0.clone().resume(pb::ResumeRequest { confirmed }).await };
+        retry(send_resume, |code| code == Code::Unavailable).await
     }
 }
 
@@ -73,12 +78,12 @@ async fn retry<T, F: Future<Output = Result<Response<T>, Status>>>(
     call: impl Fn() -> F,
     is_transient: fn(Code) -> bool,
 ) -> Result<T, LocalServerError> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let attempts = async {
         loop {
             match call().await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(status) if is_transient(status.code()) && begun.elapsed() < RETRY_TIMEOUT => {
+                Err(status) if is_transient(status.code()) && started.elapsed() < RETRY_TIMEOUT => {
                     sleep(Duration::from_millis(random_u64() % MAX_RETRY_DELAY_MS)).await;
                 }
                 Err(status) => return Err(LocalServerError::Refused(status.message().to_owned())),

@@ -37,8 +37,8 @@ pub enum Call {
     Handshake,
     /// A Raft message. A new leader may not yet be in this node's membership.
     Consensus,
-    /// A status query. Only members may make it, but a new node does not know them until it has
-    /// received the entry that added it.
+    /// A status query. Only members may make it. A new node accepts it from any node, because it
+    /// does not know the members until it has received the entry that added it.
     Status,
     /// A call that only members may make.
     MembersOnly,
@@ -71,13 +71,14 @@ impl PeerHandle {
         sender: &Sender,
         call: Call,
     ) -> Result<Result<(), PeerRefusal>, StoreError> {
-        let checked = self.check_sender(sender, call, self.0.0.applied.is_denied(sender.id)?);
-        if let Err(refusal) = &checked {
-            let alone = self.0.known_leader(&self.0.0.link.raft.current_metrics()).is_none();
-            self.0.0.link.peers.rejections.on_refused_call(sender, refusal, alone);
+        let is_denied = self.0.inner.applied.is_denied(sender.id)?;
+        let verdict = self.check_sender(sender, call, is_denied);
+        if let Err(refusal) = &verdict {
+            let alone = self.0.known_leader(&self.0.inner.link.raft.current_metrics()).is_none();
+            self.0.inner.link.peers.rejections.on_refused_call(sender, refusal, alone);
         }
 
-        Ok(checked)
+        Ok(verdict)
     }
 
     fn check_sender(&self, sender: &Sender, call: Call, denied: bool) -> Result<(), PeerRefusal> {
@@ -99,21 +100,22 @@ impl PeerHandle {
             return Err(PeerRefusal::Denied(sender.id));
         }
 
-        let metrics = self.0.0.link.raft.current_metrics();
-        // A leader that has been removed still transfers leadership before it stops sending.
+        let metrics = self.0.inner.link.raft.current_metrics();
+        // Accept a removed node while it is the leader, because it must still be able to transfer
+        // leadership.
         let leads = metrics.current_leader == Some(sender.id.get());
-        if !leads && self.0.0.applied.was_removed(sender.id) {
+        if !leads && self.0.inner.applied.was_removed(sender.id) {
             return Err(PeerRefusal::Removed(sender.id));
         }
 
         let knows_members = metrics.membership_config.get_node(&identity.id.get()).is_some();
+        let requires_membership =
+            call == Call::MembersOnly || (call == Call::Status && knows_members);
         match metrics.membership_config.get_node(&sender.id.get()) {
             Some(member) if member.incarnation != sender.incarnation => {
                 Err(PeerRefusal::SenderIncarnation(sender.id))
             }
-            None if call == Call::MembersOnly || call == Call::Status && knows_members => {
-                Err(PeerRefusal::NotMember(sender.id))
-            }
+            None if requires_membership => Err(PeerRefusal::NotMember(sender.id)),
             _ => Ok(()),
         }
     }
@@ -126,7 +128,8 @@ impl PeerHandle {
         if request.discarded {
             crate::raft::guard::outdated::on_log_discarded(&self.0, sender, request.term);
         }
-        if let Some(acknowledged) = request.acknowledged.as_ref().filter(|_| !hello.from_disk_copy)
+        if let Some(acknowledged) = &request.acknowledged
+            && !hello.from_disk_copy
         {
             crate::raft::guard::outdated::check_for_rollback(
                 &self.0,
@@ -146,17 +149,19 @@ impl PeerHandle {
         sender: NodeId,
         requests: Streaming<pb::AppendRequest>,
     ) -> impl Stream<Item = Result<pb::AppendResponse, Status>> + Send + 'static {
+        // The stream of batches cannot carry an error. An error is sent through this channel
+        // instead, and becomes the last item of the response stream.
         let (fault, faults) = tokio::sync::mpsc::channel(1);
         let stream = LeaderStreamGuard::new(self.0.clone());
 
         // Stop at the first batch that cannot be decoded or accepted. The earlier batches still get
         // their responses.
-        let decoded = futures::stream::unfold(Some((requests, fault)), move |state| {
+        let batches = futures::stream::unfold(Some((requests, fault)), move |state| {
             let node = stream.node().clone();
             async move {
                 let (mut requests, fault) = state?;
                 let result = match requests.message().await {
-                    Ok(Some(request)) => accept(&node, sender, request),
+                    Ok(Some(request)) => accept_batch(&node, sender, request),
                     Ok(None) => return None,
                     Err(status) => Err(status),
                 };
@@ -171,7 +176,7 @@ impl PeerHandle {
             }
         });
 
-        let answers = self.0.0.link.raft.append(decoded).map(|answer| match answer {
+        let answers = self.0.inner.link.raft.append(batches).map(|answer| match answer {
             Ok(result) => Ok(append_result_to_wire(result)),
             Err(fatal) => Err(Status::unavailable(fatal.to_string())),
         });
@@ -189,7 +194,7 @@ impl PeerHandle {
         request: pb::VoteRequest,
     ) -> Result<pb::VoteResponse, RaftError> {
         let request = self.decode_vote_request(sender, request)?;
-        let response = self.0.0.link.raft.vote(request).await?;
+        let response = self.0.inner.link.raft.vote(request).await?;
         Ok(vote_response_to_wire(&response))
     }
 
@@ -203,7 +208,7 @@ impl PeerHandle {
         request: pb::VoteRequest,
     ) -> Result<pb::VoteResponse, RaftError> {
         let request = self.decode_vote_request(sender, request)?;
-        let response = self.0.0.link.raft.pre_vote(request).await?;
+        let response = self.0.inner.link.raft.pre_vote(request).await?;
         Ok(vote_response_to_wire(&response))
     }
 
@@ -212,10 +217,19 @@ impl PeerHandle {
         sender: NodeId,
         request: pb::VoteRequest,
     ) -> Result<RequestVote, RaftError> {
-        let request = vote_request_from_wire(request, self.0.0.link.time.now()).map_err(stopped)?;
-        check_sender_vote(&request.vote, sender, false).map_err(stopped)?;
+        let request =
+            vote_request_from_wire(request, self.0.inner.link.time.now()).map_err(stopped)?;
+        let sender_is_leader = false;
+        check_sender_vote(&request.vote, sender, sender_is_leader).map_err(stopped)?;
 
-        if !self.0.0.link.peers.disk_copy.may_vote_for(request.last_log_id.as_ref().map(position)) {
+        if !self
+            .0
+            .inner
+            .link
+            .peers
+            .disk_copy
+            .may_vote_for(request.last_log_id.as_ref().map(position))
+        {
             return Err(stopped(DISK_COPY_REFUSAL));
         }
         Ok(request)
@@ -227,11 +241,11 @@ impl PeerHandle {
         sender: NodeId,
         chunks: Streaming<pb::SnapshotChunk>,
     ) -> Result<pb::InstallSnapshotResponse, Status> {
-        let installed = self.receive_and_install(sender, chunks).await;
-        if let Err(status) = &installed {
-            self.0.0.link.peers.rejections.on_snapshot_install_failed(status.message());
+        let result = self.receive_and_install(sender, chunks).await;
+        if let Err(status) = &result {
+            self.0.inner.link.peers.rejections.on_snapshot_install_failed(status.message());
         }
-        installed
+        result
     }
 
     /// Starts an election immediately at the leader's request.
@@ -240,11 +254,13 @@ impl PeerHandle {
         sender: NodeId,
         request: pb::TransferLeaderRequest,
     ) -> Result<pb::TransferLeaderResponse, RaftError> {
-        let from = vote_from_wire(request.from, self.0.0.link.time.now()).map_err(stopped)?;
-        check_sender_vote(&from, sender, true).map_err(stopped)?;
+        let from = vote_from_wire(request.from, self.0.inner.link.time.now()).map_err(stopped)?;
+        let sender_is_leader = true;
+        check_sender_vote(&from, sender, sender_is_leader).map_err(stopped)?;
 
         let last = request.last_log_id.map(log_id_from_wire);
-        let refusal = self.0.0.link.raft.handle_leadership_transfer(from, request.to, last).await?;
+        let refusal =
+            self.0.inner.link.raft.handle_leadership_transfer(from, request.to, last).await?;
         Ok(pb::TransferLeaderResponse {
             accepted: refusal.is_none(),
             refusal: refusal.unwrap_or_default(),
@@ -253,21 +269,21 @@ impl PeerHandle {
 
     /// Proposes a command that a follower has forwarded.
     pub async fn propose_forwarded(&self, command: Bytes) -> Result<Applied, pb::ForwardError> {
-        self.0.0.link.propose_forwarded(command).await
+        self.0.inner.link.propose_forwarded(command).await
     }
 
     /// Returns the log position that a linearizable read must observe, or `None` if a quorum does
     /// not confirm this node as the leader.
     pub async fn read_index(&self) -> Option<Position> {
-        self.0.0.link.read_index_as_leader().await
+        self.0.inner.link.read_index_as_leader().await
     }
 
     /// Returns this node's state digests, current time and snapshot turn, for comparison by another
     /// member.
     pub fn compare(&self) -> pb::CompareResponse {
-        let link = &self.0.0.link;
+        let link = &self.0.inner.link;
         crate::raft::guard::compare::encode_response(
-            self.0.0.applied.digests(),
+            self.0.inner.applied.digests(),
             link.time.now(),
             *link.snapshot_turn.lock(),
         )
@@ -280,7 +296,7 @@ impl PeerHandle {
 
     /// Returns this node's condition, and joins a rollback that was announced to this process.
     pub fn survey(&self, request: &pb::SurveyRequest) -> pb::SurveyResponse {
-        let peers = &self.0.0.link.peers;
+        let peers = &self.0.inner.link.peers;
         peers.disk_copy.on_survey(request, peers.process_id());
         self.0.condition()
     }
@@ -305,7 +321,8 @@ impl PeerHandle {
         if at_most.is_zero() {
             return Ok(self.0.thaw().await);
         }
-        self.0.freeze(at_most).await.map(|()| false)
+        self.0.freeze(at_most).await?;
+        Ok(false)
     }
 
     /// Changes the membership if this node is the leader.
@@ -315,7 +332,7 @@ impl PeerHandle {
         request: pb::MembershipRequest,
     ) -> Result<pb::MembershipResponse, RaftError> {
         let change = change_from_wire(request)?;
-        let link = &self.0.0.link;
+        let link = &self.0.inner.link;
 
         if let Change::Relocate(member) = &change {
             if member.id != sender {
@@ -324,13 +341,18 @@ impl PeerHandle {
                 return Err(RaftError::Membership(reason));
             }
 
-            // A leader that has moved records its new address itself, provided that another member
-            // can reach it there.
+            // The sender is the leader and has moved. It records its new address itself, and only
+            // asks this node to confirm that the address is reachable.
             if link.raft.current_metrics().current_leader == Some(sender.get()) {
-                let reached = link.peers.handshake_at(&member.peer_address, member, 0).await;
-                // A failed handshake is not a refusal, because the sender may no longer be the
-                // leader.
-                return reached.map(|_| pb::MembershipResponse::default()).map_err(stopped);
+                // A failed handshake is not reported as a refusal, because the sender may no longer
+                // be the leader. This node does not lead, so it has no term in which the sender
+                // acknowledged entries.
+                let no_term = 0;
+                link.peers
+                    .handshake_at(&member.peer_address, member, no_term)
+                    .await
+                    .map_err(stopped)?;
+                return Ok(pb::MembershipResponse::default());
             }
         }
 
@@ -344,26 +366,41 @@ impl PeerHandle {
 /// Decodes and validates one replication batch from the leader. Refuses it if it contains new
 /// commands while disk space is low (I9), because openraft treats a failed append as fatal.
 ///
-/// A new leader starts with a batch from the middle of the log to find where the logs diverge.
-/// Entries that are already stored need no disk space.
-fn accept(node: &Node, sender: NodeId, request: pb::AppendRequest) -> Result<AppendBatch, Status> {
-    if node.0.link.disk_low() && has_new_commands(&node.0.link.wal, &request.entries) {
+/// A batch whose commands are all stored already is accepted, because it needs no disk space. A new
+/// leader sends such a batch first, from the middle of the log, to find where the logs diverge.
+fn accept_batch(
+    node: &Node,
+    sender: NodeId,
+    request: pb::AppendRequest,
+) -> Result<AppendBatch, Status> {
+    if node.inner.link.disk_low() && has_new_commands(&node.inner.link.wal, &request.entries) {
         return Err(Status::resource_exhausted(Refusal::DiskLow.to_string()));
     }
 
     let age = request.quorum_age_ms.map(Duration::from_millis);
-    let malformed = |error: WireError| Status::invalid_argument(error.to_string());
-    let request = append_from_wire(request, node.0.link.time.now()).map_err(malformed)?;
-    check_sender_vote(&request.vote, sender, true).map_err(malformed)?;
+    let malformed_request_status = |error: WireError| Status::invalid_argument(error.to_string());
+    let request =
+        append_from_wire(request, node.inner.link.time.now()).map_err(malformed_request_status)?;
+    let sender_is_leader = true;
+    check_sender_vote(&request.vote, sender, sender_is_leader).map_err(malformed_request_status)?;
 
     let term = request.vote.leader_id.term;
-    if age.is_some_and(|age| age < node.0.started.elapsed()) {
-        node.0.link.peers.disk_copy.confirm_leader(term);
+
+    // If the leader's last quorum acknowledgement is younger than this process, a quorum has
+    // confirmed the leader since this node started. A node that runs on a disk copy may then follow
+    // that leader.
+    if age.is_some_and(|age| age < node.inner.started.elapsed()) {
+        node.inner.link.peers.disk_copy.confirm_leader(term);
     }
 
-    let entries = request.entries.iter().map(|entry| &entry.log_id);
-    let known = entries.chain(&request.prev_log_id).chain(&request.leader_commit);
-    check_leader(node, term, known.map(position))?;
+    let leader_positions = request
+        .entries
+        .iter()
+        .map(|entry| &entry.log_id)
+        .chain(&request.prev_log_id)
+        .chain(&request.leader_commit)
+        .map(position);
+    check_leader(node, term, leader_positions)?;
 
     node.record_leader_contact(age, request.leader_commit.as_ref().map(|id| id.index));
     Ok(request)
@@ -375,7 +412,7 @@ pub(in crate::raft) fn check_leader(
     term: u64,
     entries: impl Iterator<Item = Position>,
 ) -> Result<(), Status> {
-    if !node.0.link.peers.disk_copy.may_follow(term) {
+    if !node.inner.link.peers.disk_copy.may_follow(term) {
         return Err(Status::failed_precondition(DISK_COPY_REFUSAL));
     }
     if crate::raft::guard::outdated::stop_if_contradicted(node, term, entries) {
@@ -388,16 +425,18 @@ pub(in crate::raft) fn check_leader(
 /// Returns true if any of these entries is a command that the log does not contain. If the last
 /// command is in the log, all earlier entries are too.
 fn has_new_commands(wal: &Wal, entries: &[pb::Entry]) -> bool {
-    let is_command =
-        |entry: &&pb::Entry| matches!(entry.payload, Some(pb::entry::Payload::Command(_)));
-    let Some(last) = entries.iter().rfind(is_command) else { return false };
-    let Some(id) = &last.log_id else { return true };
+    let last_command =
+        entries.iter().rfind(|entry| matches!(entry.payload, Some(pb::entry::Payload::Command(_))));
+    let Some(last_command) = last_command else { return false };
+    let Some(id) = &last_command.log_id else { return true };
     if wal.purged().is_some_and(|purged| id.index <= purged.index) {
         return false;
     }
 
-    let stored = wal.read(id.index, id.index.saturating_add(1), usize::MAX);
-    !stored.is_ok_and(|stored| stored.first().is_some_and(|entry| entry.id.term == id.term))
+    let Ok(stored) = wal.read(id.index, id.index.saturating_add(1), usize::MAX) else {
+        return true;
+    };
+    stored.first().is_none_or(|entry| entry.id.term != id.term)
 }
 
 #[cfg(test)]

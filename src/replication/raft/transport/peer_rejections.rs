@@ -15,19 +15,26 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of distinct refusal messages that are remembered to rate-limit their logging.
 const MAX_TRACKED_REFUSALS: usize = 64;
 /// How long a node counts as rejected after the last refusal. Pre-votes are sent more often than
-/// this.
+/// this, so a lasting rejection is renewed before it expires.
 const REJECTION_TTL: Duration = Duration::from_secs(10);
 
 /// Tracks the peer calls that this node refused, and its own calls that were refused.
 #[derive(Default)]
 pub(crate) struct PeerRejections {
     logged: Mutex<BTreeMap<String, Instant>>,
-    last_rejection: Mutex<Option<(Instant, String)>>,
+    last_rejection: Mutex<Option<Rejection>>,
+}
+
+/// A sign that the other members reject this node.
+struct Rejection {
+    time: Instant,
+    reason: String,
 }
 
 impl PeerRejections {
-    /// Records that this node refused a peer call. `alone` means that it knows no leader. Otherwise
-    /// the caller is at fault, for example a server left over from before a restore.
+    /// Records that this node refused a peer call. `alone` means that this node knows no leader, so
+    /// the refusal may show that this node is the outsider. If it knows a leader, the caller is at
+    /// fault, for example a server left over from before a restore.
     pub(crate) fn on_refused_call(&self, sender: &Sender, refusal: &PeerRefusal, alone: bool) {
         if self.should_log(format!("{} {refusal}", sender.id), Instant::now()) {
             tracing::warn!(
@@ -93,11 +100,11 @@ impl PeerRejections {
     }
 
     fn reason_at(&self, now: Instant) -> Option<String> {
-        let last_rejection = self.last_rejection.lock();
-        last_rejection
+        self.last_rejection
+            .lock()
             .as_ref()
-            .filter(|(at, _)| now.duration_since(*at) < REJECTION_TTL)
-            .map(|(_, reason)| reason.clone())
+            .filter(|rejection| now.duration_since(rejection.time) < REJECTION_TTL)
+            .map(|rejection| rejection.reason.clone())
     }
 
     fn record_rejection(&self, reason: String) {
@@ -110,18 +117,21 @@ impl PeerRejections {
             );
         }
 
-        *self.last_rejection.lock() = Some((now, reason));
+        *self.last_rejection.lock() = Some(Rejection { time: now, reason });
     }
 
     /// Returns true if `message` has not been logged recently, and records it as logged.
     fn should_log(&self, message: String, now: Instant) -> bool {
         let mut logged = self.logged.lock();
-        if logged.get(&message).is_some_and(|at| now.duration_since(*at) < LOG_INTERVAL) {
+        if logged
+            .get(&message)
+            .is_some_and(|logged_at| now.duration_since(*logged_at) < LOG_INTERVAL)
+        {
             return false;
         }
 
         if logged.len() >= MAX_TRACKED_REFUSALS {
-            logged.retain(|_, at| now.duration_since(*at) < LOG_INTERVAL);
+            logged.retain(|_, logged_at| now.duration_since(*logged_at) < LOG_INTERVAL);
         }
         if logged.len() < MAX_TRACKED_REFUSALS {
             logged.insert(message, now);

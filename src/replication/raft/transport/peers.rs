@@ -126,6 +126,13 @@ struct ChannelKey {
     class: ConnectionClass,
 }
 
+/// The last entry that a member has acknowledged to this node as the leader of `term`.
+#[derive(Clone, Copy)]
+struct Acknowledgement {
+    term: u64,
+    position: Position,
+}
+
 /// Connections to the other nodes.
 pub(crate) struct Peers {
     identity: Identity,
@@ -134,9 +141,9 @@ pub(crate) struct Peers {
     dial: Arc<dyn Dial>,
     clock: SharedClock,
     channels: Mutex<BTreeMap<ChannelKey, Channel>>,
-    acknowledged: Mutex<BTreeMap<NodeId, (u64, Position)>>,
-    /// Members that were started from a disk copy, to which the log is replicated again from where
-    /// their copy ends.
+    acknowledged: Mutex<BTreeMap<NodeId, Acknowledgement>>,
+    /// Members that were started from a disk copy. The log is replicated to them again, starting
+    /// where the copied log ends.
     reverted: Mutex<BTreeSet<NodeId>>,
     revert: OnceLock<Box<dyn Fn(NodeId) + Send + Sync>>,
     /// Whether this node runs on a disk copy, and whom it may then follow and vote for.
@@ -213,8 +220,8 @@ impl Peers {
     /// `member`.
     pub(crate) fn address(&self, member: &Member) -> Result<String, RaftError> {
         let Some(book) = self.book.get() else { return Ok(member.peer_address.clone()) };
-        let moving = || RaftError::Membership(format!("node {} is moving", member.id));
-        book.address(member).ok_or_else(moving)
+        book.address(member)
+            .ok_or_else(|| RaftError::Membership(format!("node {} is moving", member.id)))
     }
 
     /// Returns true if responses from a member at `address` are still valid: the member has not
@@ -250,6 +257,8 @@ impl Peers {
     /// rounded up. `None` if none has, or if this node is not the leader.
     pub(crate) fn quorum_age_ms(&self) -> Option<u64> {
         let age = self.quorum_age.get()?()?;
+
+        // `as_millis` rounds down. Adding 1 ensures that the age is never understated.
         u64::try_from(age.as_millis()).ok().map(|age| age.saturating_add(1))
     }
 
@@ -298,7 +307,8 @@ impl Peers {
         Ok(UnsealServiceClient::with_interceptor(channel, interceptor))
     }
 
-    /// Returns a client with a connection of its own, for which a call waits at most `within`.
+    /// Returns a client that does not share a cached connection. A call waits at most `within` for
+    /// the connection.
     pub(crate) fn new_client(
         &self,
         member: &Member,
@@ -317,9 +327,8 @@ impl Peers {
         class: ConnectionClass,
     ) -> Result<PeerClient, RaftError> {
         let interceptor = self.interceptor(to, incarnation)?;
-        let client =
-            PeerServiceClient::with_interceptor(self.channel(to, address, class)?, interceptor);
-        Ok(client
+        let channel = self.channel(to, address, class)?;
+        Ok(PeerServiceClient::with_interceptor(channel, interceptor)
             .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES))
     }
@@ -329,8 +338,12 @@ impl Peers {
         to: NodeId,
         incarnation: Option<Incarnation>,
     ) -> Result<IdentityInterceptor, RaftError> {
-        let denied = self.applied.get().map_or(Ok(false), |applied| applied.is_denied(to));
-        if denied.map_err(|error| RaftError::Membership(error.to_string()))? {
+        let is_denied = self
+            .applied
+            .get()
+            .map_or(Ok(false), |applied| applied.is_denied(to))
+            .map_err(|error| RaftError::Membership(error.to_string()))?;
+        if is_denied {
             let reason = format!("the certificate of node/{to} was denied by an administrator");
             return Err(RaftError::Membership(reason));
         }
@@ -342,13 +355,14 @@ impl Peers {
             (FROM_INCARNATION, self.identity.incarnation.to_string()),
             (TO_NODE, to.to_string()),
         ];
-        values.extend(incarnation.map(|incarnation| (TO_INCARNATION, incarnation.to_string())));
+        if let Some(incarnation) = incarnation {
+            values.push((TO_INCARNATION, incarnation.to_string()));
+        }
 
-        let values: Result<Vec<_>, _> = values
+        let values = values
             .into_iter()
             .map(|(key, value)| MetadataValue::try_from(value).map(|value| (key, value)))
-            .collect();
-        let values = values
+            .collect::<Result<Vec<_>, _>>()
             .map_err(|_| RaftError::Membership("an id is not a valid metadata value".into()))?;
         Ok(IdentityInterceptor { values: values.into() })
     }
@@ -396,10 +410,11 @@ impl Peers {
     pub(crate) fn record_acknowledged(&self, member: NodeId, term: u64, position: Position) {
         self.reverted.lock().remove(&member);
 
-        let mut acknowledged = self.acknowledged.lock();
-        let entry = acknowledged.entry(member).or_insert((term, position));
-        if entry.0 != term || entry.1 < position {
-            *entry = (term, position);
+        let acknowledgement = Acknowledgement { term, position };
+        let mut by_member = self.acknowledged.lock();
+        let newest = by_member.entry(member).or_insert(acknowledgement);
+        if newest.term != term || newest.position < position {
+            *newest = acknowledgement;
         }
     }
 
@@ -428,16 +443,14 @@ impl Peers {
     /// that it was started from a disk copy.
     pub(crate) async fn handshake(&self, member: &Member, term: u64) -> Result<(), String> {
         let address = self.address(member).map_err(RaftError::into_reason)?;
-        self.handshake_at(&address, member, term).await.map(drop)
+        self.handshake_at(&address, member, term).await?;
+        Ok(())
     }
 
     /// Returns the last position that a member acknowledged to this leader in `term`.
     pub(crate) fn acknowledged(&self, member: NodeId, term: u64) -> Option<Position> {
-        let acknowledged = self.acknowledged.lock();
-        acknowledged
-            .get(&member)
-            .filter(|(acknowledged_term, _)| *acknowledged_term == term)
-            .map(|(_, position)| *position)
+        let newest = *self.acknowledged.lock().get(&member)?;
+        (newest.term == term).then_some(newest.position)
     }
 
     /// Performs the same handshake as `handshake`, but at `address`, which may be one that the
@@ -448,18 +461,23 @@ impl Peers {
         member: &Member,
         term: u64,
     ) -> Result<Hello, String> {
-        let seen = self.acknowledged(member.id, term);
-        let client =
-            self.client_at(member.id, address, Some(member.incarnation), ConnectionClass::Control);
-        let client = client.map_err(RaftError::into_reason)?;
+        let acknowledged = self.acknowledged(member.id, term);
+        let client = self
+            .client_at(member.id, address, Some(member.incarnation), ConnectionClass::Control)
+            .map_err(RaftError::into_reason)?;
 
         let request = pb::HelloRequest {
-            acknowledged: seen.map(|seen| pb::LogId { term: seen.term, index: seen.index }),
+            acknowledged: acknowledged.map(|acknowledged| pb::LogId {
+                term: acknowledged.term,
+                index: acknowledged.index,
+            }),
             term,
             discarded: false,
         };
-        let hello = self.send_hello(client.clone(), member.id, request).await;
-        let hello = hello.map_err(|error| error.to_string())?;
+        let hello = self
+            .send_hello(client.clone(), member.id, request)
+            .await
+            .map_err(|error| error.to_string())?;
 
         if hello.last_log.is_some_and(|last| self.is_discarded(last)) {
             let notice = pb::HelloRequest { acknowledged: None, term, discarded: true };
@@ -467,8 +485,10 @@ impl Peers {
             return Err(format!("node {} has entries that a rollback has given up", member.id));
         }
 
-        let lost = seen.filter(|seen| hello.last_log.is_none_or(|last| last.index < seen.index));
-        match lost {
+        let lost_entry = acknowledged.filter(|acknowledged| {
+            hello.last_log.is_none_or(|last| last.index < acknowledged.index)
+        });
+        match lost_entry {
             None => Ok(hello),
             Some(_) if hello.from_disk_copy => {
                 tracing::warn!(
@@ -482,10 +502,10 @@ impl Peers {
                 }
                 Err(format!("node {} runs on a copy of its disk", member.id))
             }
-            Some(seen) => {
+            Some(acknowledged) => {
                 tracing::error!(
                     node = member.id.get(),
-                    acknowledged = seen.index,
+                    acknowledged = acknowledged.index,
                     last = hello.last_log.map(|last| last.index),
                     event = "raft.member_lost_entries",
                     "a member lost entries that it had acknowledged; replace it under a new id"
@@ -499,6 +519,8 @@ impl Peers {
     fn is_discarded(&self, position: Position) -> bool {
         let Some(meta) = self.applied.get().map(|applied| applied.meta()) else { return false };
         let appended = *self.disk_copy.appended.lock();
+
+        // Also consider a rollback whose entry is in the log but has not been applied yet.
         let unapplied = appended.filter(|last| meta.position <= Some(last.after));
         meta.rollbacks.iter().chain(&unapplied).any(|discarded| discarded.contains(position))
     }
@@ -521,7 +543,8 @@ impl Peers {
         loop {
             match self.send_hello(client.clone(), to, pb::HelloRequest::default()).await {
                 Ok(hello) => return Ok(hello),
-                // A busy machine may need longer than the connect timeout between members.
+                // Retry, because a busy machine may need longer than `CONNECT_TIMEOUT` to accept
+                // the connection.
                 Err(status) if is_no_response(&status) && Instant::now() < deadline => {
                     tokio::time::sleep(HANDSHAKE_RETRY_DELAY).await;
                 }

@@ -35,12 +35,12 @@ pub fn decode_request(request: &pb::GetRootKeyRequest) -> Result<KemPublicKey, S
 }
 
 /// Encodes the response to a root key request.
-pub fn encode_response(given: &GivenRootKey) -> pb::GetRootKeyResponse {
+pub fn encode_response(root_key: &GivenRootKey) -> pb::GetRootKeyResponse {
     pb::GetRootKeyResponse {
-        encapsulated_key: given.sealed.encapsulated_key.clone(),
-        ciphertext: given.sealed.ciphertext.clone(),
-        seals: given.seals,
-        log_id: Some(pb::LogId { term: given.position.term, index: given.position.index }),
+        encapsulated_key: root_key.sealed.encapsulated_key.clone(),
+        ciphertext: root_key.sealed.ciphertext.clone(),
+        seals: root_key.seals,
+        log_id: Some(pb::LogId { term: root_key.position.term, index: root_key.position.index }),
     }
 }
 
@@ -68,20 +68,24 @@ impl Node {
         public_key: KemPublicKey,
     ) -> Result<GivenRootKey, String> {
         let member: Option<Member> = {
-            let metrics = self.0.link.raft.current_metrics();
+            let metrics = self.inner.link.raft.current_metrics();
             metrics.membership_config.get_node(&node.get()).cloned()
         };
         let member = member.ok_or_else(|| format!("node {node} is not a member"))?;
 
-        let client = self.0.link.peers.unseal_client(&member);
-        let mut client = client.map_err(|error: RaftError| error.to_string())?;
+        let mut client = self
+            .inner
+            .link
+            .peers
+            .unseal_client(&member)
+            .map_err(|error: RaftError| error.to_string())?;
 
         let public_key = public_key.bytes().clone();
         let call = client.get_root_key(pb::GetRootKeyRequest { public_key });
-        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
-        let answer =
-            answer.map_err(|_| format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()))?;
-        let answer = answer.map_err(|status| status.message().to_owned())?;
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, call)
+            .await
+            .map_err(|_| format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()))?
+            .map_err(|status| status.message().to_owned())?;
 
         decode_response(answer.into_inner()).map_err(|error| error.to_string())
     }

@@ -36,9 +36,15 @@ pub(crate) enum ForwardFailure {
 
 type ReplySender = oneshot::Sender<Result<Applied, ForwardFailure>>;
 
+/// An encoded command that waits to be sent to the leader.
+struct QueuedCommand {
+    command: Bytes,
+    reply_sender: ReplySender,
+}
+
 struct LeaderStream {
     leader: Member,
-    queue: mpsc::Sender<(Bytes, ReplySender)>,
+    queue: mpsc::Sender<QueuedCommand>,
 }
 
 /// Forwards commands to the current leader.
@@ -60,17 +66,18 @@ impl Forwarder {
     ) -> Result<Applied, ForwardFailure> {
         let queue = self.queue_to(leader);
         let (reply_sender, outcome) = oneshot::channel();
-        if queue.send((command, reply_sender)).await.is_err() {
+        if queue.send(QueuedCommand { command, reply_sender }).await.is_err() {
             return Err(ForwardFailure::NotLeader);
         }
 
         outcome.await.unwrap_or(Err(ForwardFailure::Unknown))
     }
 
-    fn queue_to(&self, leader: &Member) -> mpsc::Sender<(Bytes, ReplySender)> {
+    fn queue_to(&self, leader: &Member) -> mpsc::Sender<QueuedCommand> {
         let mut current = self.current.lock();
-        if let Some(stream) =
-            current.as_ref().filter(|stream| stream.leader == *leader && !stream.queue.is_closed())
+        if let Some(stream) = current.as_ref()
+            && stream.leader == *leader
+            && !stream.queue.is_closed()
         {
             return stream.queue.clone();
         }
@@ -87,14 +94,17 @@ impl Forwarder {
 async fn run_stream(
     peers: Arc<Peers>,
     leader: Member,
-    mut receiver: mpsc::Receiver<(Bytes, ReplySender)>,
+    mut receiver: mpsc::Receiver<QueuedCommand>,
 ) {
     let (requests, outgoing) = mpsc::channel(MAX_QUEUED_COMMANDS);
     let opening = async {
         let mut client =
             peers.client(&leader, ConnectionClass::Forward).map_err(RaftError::into_reason)?;
-        let opened = client.forward(ReceiverStream::new(outgoing)).await;
-        opened.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
+        client
+            .forward(ReceiverStream::new(outgoing))
+            .await
+            .map(tonic::Response::into_inner)
+            .map_err(|status| status.message().to_owned())
     };
 
     let mut answers = match opening.await {
@@ -102,8 +112,8 @@ async fn run_stream(
         Err(message) => {
             tracing::debug!(leader = leader.id.get(), why = message, "no stream to the leader");
             receiver.close();
-            while let Some((_, reply_sender)) = receiver.recv().await {
-                reply(reply_sender, Err(ForwardFailure::NotLeader));
+            while let Some(queued) = receiver.recv().await {
+                send_reply(queued.reply_sender, Err(ForwardFailure::NotLeader));
             }
             return;
         }
@@ -112,27 +122,27 @@ async fn run_stream(
     let mut sequence = 0u64;
     let mut pending = BTreeMap::new();
     let mut collector = BatchCollector::default();
-    let mut unsent = Vec::new();
+    let mut unsent: Vec<QueuedCommand> = Vec::new();
     loop {
         tokio::select! {
             biased;
-            // Keep reading responses while the request channel is full, because the leader may
-            // itself be waiting for them to be read.
+            // Keep reading responses while the request channel is full. The leader may be blocked
+            // until its responses are read, so waiting only for the channel could deadlock.
             answer = answers.message() => match answer {
                 Ok(Some(response)) => {
                     let waiting = pending.remove(&response.sequence);
                     if let Some(waiting) = waiting {
-                        reply(waiting, decode_response(response))
+                        send_reply(waiting, decode_response(response))
                     }
                 }
                 Ok(None) | Err(_) => break,
             },
             permit = requests.reserve_many(unsent.len()), if !unsent.is_empty() => {
                 let Ok(permit) = permit else { break };
-                for (permit, (command, reply_sender)) in permit.zip(unsent.drain(..)) {
+                for (permit, queued) in permit.zip(unsent.drain(..)) {
                     sequence = sequence.wrapping_add(1);
-                    pending.insert(sequence, reply_sender);
-                    permit.send(pb::ForwardRequest { sequence, command });
+                    pending.insert(sequence, queued.reply_sender);
+                    permit.send(pb::ForwardRequest { sequence, command: queued.command });
                 }
             }
             batch = collector.next(&mut receiver, pending.len()), if unsent.is_empty() => {
@@ -145,15 +155,16 @@ async fn run_stream(
     receiver.close();
 
     // Commands that were never sent cannot have been proposed.
-    for (_, reply_sender) in unsent {
-        reply(reply_sender, Err(ForwardFailure::NotLeader));
+    for queued in unsent {
+        send_reply(queued.reply_sender, Err(ForwardFailure::NotLeader));
     }
-    while let Some((_, reply_sender)) = receiver.recv().await {
-        reply(reply_sender, Err(ForwardFailure::NotLeader));
+    while let Some(queued) = receiver.recv().await {
+        send_reply(queued.reply_sender, Err(ForwardFailure::NotLeader));
     }
 
+    // These commands were sent but not answered, so the leader may have proposed them.
     for (_, reply_sender) in pending {
-        reply(reply_sender, Err(ForwardFailure::Unknown));
+        send_reply(reply_sender, Err(ForwardFailure::Unknown));
     }
 }
 
@@ -190,7 +201,7 @@ const fn refusal_from_wire(refusal: pb::forward_error::Refusal, old_member: u64)
     ForwardFailure::Refused(RaftError::Refused(refusal))
 }
 
-fn reply(reply_sender: ReplySender, result: Result<Applied, ForwardFailure>) {
+fn send_reply(reply_sender: ReplySender, result: Result<Applied, ForwardFailure>) {
     // The receiver is dropped once the caller's deadline has passed, and the result is then no
     // longer needed.
     drop(reply_sender.send(result));

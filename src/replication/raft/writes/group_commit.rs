@@ -1,5 +1,6 @@
-//! Group commit: commands that arrive while others are in flight wait for those, and are then sent
-//! together. A batch costs each server far more than one additional command in a batch.
+//! Group commit: commands that arrive while earlier commands are in flight are held back briefly,
+//! and are then sent together. Processing one more batch costs each server far more than processing
+//! one more command in a batch.
 
 use std::time::Duration;
 
@@ -25,14 +26,17 @@ pub(in crate::raft) struct BatchCollector {
 }
 
 impl BatchCollector {
-    /// Returns the next batch, given the number of commands in flight, or `None` once the queue is
-    /// closed. Cancel-safe: the caller should cancel and call again when that number changes.
+    /// Returns the next batch, or `None` once the queue is closed. `in_flight` is the number of
+    /// commands in flight. Cancel-safe: when that number changes, the caller should cancel the call
+    /// and call again.
     pub(in crate::raft) async fn next<T>(
         &mut self,
         queue: &mut Receiver<T>,
         in_flight: usize,
     ) -> Option<Vec<T>> {
-        if let Some(until) = self.until.filter(|_| in_flight >= BUSY_THRESHOLD) {
+        if in_flight >= BUSY_THRESHOLD
+            && let Some(until) = self.until
+        {
             tokio::time::sleep_until(until).await;
         }
 

@@ -30,9 +30,9 @@ pub(in crate::raft) async fn answer(link: &Arc<LeaderLink>, command: &Command) -
     }
 
     let bytes = codec::encode_command(command);
-    let proposing = Arc::clone(link);
-    let proposed = bytes.clone();
-    let mut proposal = tokio::spawn(async move { proposing.propose(proposed).await });
+    let task_link = Arc::clone(link);
+    let task_bytes = bytes.clone();
+    let mut proposal = tokio::spawn(async move { task_link.propose(task_bytes).await });
 
     loop {
         tokio::select! {
@@ -52,7 +52,7 @@ fn predict_result(link: &LeaderLink, command: &Bytes) -> Option<Applied> {
     let next = link.applied.meta().position?.index + 1;
     let entries = link.wal.read(next, u64::MAX, usize::MAX).ok()?;
 
-    // The leader appends its clock reading to the command.
+    // Compare only the prefix, because the leader appends its clock reading to the command.
     let offset = entries.iter().position(
         |entry| matches!(&entry.payload, Payload::Command(bytes) if bytes.starts_with(command)),
     )?;

@@ -15,15 +15,16 @@ pub(in crate::storage) fn with_checksum(mut text: String) -> Vec<u8> {
 
 /// Reads a file, verifies its checksum, and returns the text without the checksum line.
 pub(in crate::storage) fn read_checked(fs: &Fs, file: &Path) -> Result<String, LayoutError> {
-    let damaged = |problem| LayoutError::Damaged { file: file.to_owned(), problem };
+    let damaged_file_error = |problem| LayoutError::Damaged { file: file.to_owned(), problem };
     let contents = fs.read_file(file)?;
-    let text = String::from_utf8(contents).map_err(|_| damaged("it is not UTF-8 text"))?;
+    let text =
+        String::from_utf8(contents).map_err(|_| damaged_file_error("it is not UTF-8 text"))?;
 
     let body = text.rfind("crc32c ").and_then(|end| text.get(..end)).unwrap_or_default().to_owned();
     if with_checksum(body.clone()) == text.as_bytes() {
         Ok(body)
     } else {
-        Err(damaged("its checksum is wrong"))
+        Err(damaged_file_error("its checksum is wrong"))
     }
 }
 

@@ -1,7 +1,8 @@
 //! The files with the fence orders that a server has accepted.
 //!
-//! Only their names decide, so a damaged file neither lifts a fence nor prevents its undoing, and
-//! one rename both lifts a fence and makes its order void.
+//! Only a file's name decides whether its order is in force. A damaged file therefore neither lifts
+//! a fence nor prevents undoing it. Undoing is a single rename, which lifts the fence and also
+//! prevents the same order from being accepted again.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,16 +41,16 @@ impl FenceMarkers {
 
     /// Returns an order that is in force, or `None` if the directory is not fenced.
     pub fn order(&self) -> Result<Option<FenceOrder>, LayoutError> {
-        let Some(file) = self.in_force()?.pop() else { return Ok(None) };
-        let order = FenceOrder::from_bytes(&self.fs.read_file(&file)?);
-        order
-            .map(Some)
-            .map_err(|_| LayoutError::Damaged { file, problem: "it is not a fence order" })
+        let Some(file) = self.list_orders_in_force()?.pop() else { return Ok(None) };
+        let bytes = self.fs.read_file(&file)?;
+        let order = FenceOrder::from_bytes(&bytes)
+            .map_err(|_| LayoutError::Damaged { file, problem: "it is not a fence order" })?;
+        Ok(Some(order))
     }
 
     /// Makes all orders that are in force permanently void. Returns false if there was none.
     pub fn undo(&self) -> io::Result<bool> {
-        let files = self.in_force()?;
+        let files = self.list_orders_in_force()?;
         for file in &files {
             self.fs.rename(file, &file.with_extension(UNFENCED))?;
         }
@@ -60,11 +61,17 @@ impl FenceMarkers {
 
     /// Fails if the directory is fenced.
     pub(super) fn check(&self) -> Result<(), LayoutError> {
-        if self.in_force()?.is_empty() { Ok(()) } else { Err(LayoutError::Fenced) }
+        if self.list_orders_in_force()?.is_empty() { Ok(()) } else { Err(LayoutError::Fenced) }
     }
 
-    fn in_force(&self) -> io::Result<Vec<PathBuf>> {
-        let files = self.fs.read_dir(&self.path)?.into_iter().map(|name| self.path.join(name));
-        Ok(files.filter(|file| file.extension().is_some_and(|ending| ending == FENCED)).collect())
+    fn list_orders_in_force(&self) -> io::Result<Vec<PathBuf>> {
+        let files = self
+            .fs
+            .read_dir(&self.path)?
+            .into_iter()
+            .map(|name| self.path.join(name))
+            .filter(|file| file.extension().is_some_and(|ending| ending == FENCED))
+            .collect();
+        Ok(files)
     }
 }

@@ -13,13 +13,12 @@ pub(super) fn run<T: Send>(
     }
 
     std::thread::scope(|scope| {
-        let lowered = || {
-            crate::storage::lower_thread_priority();
-            work()
-        };
-        let thread = std::thread::Builder::new().name("snapshot".to_owned());
-        let thread = thread
-            .spawn_scoped(scope, lowered)
+        let thread = std::thread::Builder::new()
+            .name("snapshot".to_owned())
+            .spawn_scoped(scope, || {
+                crate::storage::lower_thread_priority();
+                work()
+            })
             .map_err(|_| SnapshotError::Thread("can't be started"))?;
         thread.join().unwrap_or(Err(SnapshotError::Thread("panicked")))
     })

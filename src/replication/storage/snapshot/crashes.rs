@@ -35,7 +35,7 @@ impl PeerSnapshot {
 }
 
 /// Creates a simulated disk with a data directory.
-fn disk() -> SimFs {
+fn create_disk() -> SimFs {
     let fs = SimFs::new();
     fs.create_dir_all(Path::new(DIR).parent().unwrap()).unwrap();
     fs.sync_dir(Path::new("/")).unwrap();
@@ -45,42 +45,48 @@ fn disk() -> SimFs {
 /// Builds a snapshot, derives a second one from it, receives one, and builds another, stopping at
 /// the first failure. Returns the indexes of the published snapshots: once a snapshot is published,
 /// the log may be purged up to its index.
-fn script(fs: &SimFs, other: &PeerSnapshot) -> Vec<u64> {
-    let dir = tempfile::tempdir().unwrap();
-    let store = StateStore::open(&dir.path().join("state"), StateStoreOptions::default()).unwrap();
-    let model = MemoryStore::default();
-
+fn run_script(fs: &SimFs, other: &PeerSnapshot) -> Vec<u64> {
     let mut published = Vec::new();
-    let mut run = || -> Result<(), SnapshotError> {
-        let snapshots = Snapshots::open(fs.clone(), Path::new(DIR))?;
-        let mut next = 0;
-        for last in [9, 19, 39] {
-            let before = model.records();
-            (next..=last).for_each(|index| commit(&store, &model, index));
-            next = last + 1;
-
-            match snapshots.current().filter(|_| last == 19) {
-                Some(base) => {
-                    let changes = difference(&before, &model);
-                    snapshots.build_from(&store, base.reader()?, changes, &mut drop)?
-                }
-                None => snapshots.build(&store)?,
-            };
-            published.push(last);
-
-            if last == 19 {
-                receive(&snapshots, &other.file)?;
-                published.push(29);
-            }
-        }
-        Ok(())
-    };
-
-    match run() {
+    match publish_snapshots(fs, other, &mut published) {
         Ok(()) => assert_eq!(published, [9, 19, 29, 39]),
         Err(error) => assert!(matches!(error, SnapshotError::Io(_)), "{error}"),
     }
     published
+}
+
+/// Performs the steps of [`run_script`], and adds the index of each snapshot to `published`.
+fn publish_snapshots(
+    fs: &SimFs,
+    other: &PeerSnapshot,
+    published: &mut Vec<u64>,
+) -> Result<(), SnapshotError> {
+    let dir = tempfile::tempdir().unwrap();
+    let store = StateStore::open(&dir.path().join("state"), StateStoreOptions::default()).unwrap();
+    let model = MemoryStore::default();
+    let snapshots = Snapshots::open(fs.clone(), Path::new(DIR))?;
+
+    let mut next = 0;
+    for last in [9, 19, 39] {
+        let before = model.records();
+        (next..=last).for_each(|index| commit(&store, &model, index));
+        next = last + 1;
+
+        if last == 19
+            && let Some(base) = snapshots.current()
+        {
+            let changes = difference(&before, &model);
+            snapshots.build_from(&store, base.reader()?, changes, &mut drop)?;
+        } else {
+            snapshots.build(&store)?;
+        }
+        published.push(last);
+
+        if last == 19 {
+            receive(&snapshots, &other.file)?;
+            published.push(29);
+        }
+    }
+    Ok(())
 }
 
 fn receive(snapshots: &Snapshots, file: &SnapshotFile) -> Result<(), SnapshotError> {
@@ -93,7 +99,8 @@ fn receive(snapshots: &Snapshots, file: &SnapshotFile) -> Result<(), SnapshotErr
         offset += chunk.len() as u64;
     }
 
-    receiver.finish().map(drop)
+    receiver.finish()?;
+    Ok(())
 }
 
 /// Checks the invariants of the disk after a power cut, given the snapshots that had been
@@ -120,15 +127,15 @@ fn check_invariants(fs: &SimFs, published: &[u64]) -> Result<(), String> {
 #[test]
 fn i5_published_snapshots_survive_a_power_cut_at_any_operation() {
     let other = PeerSnapshot::new();
-    let whole = disk();
-    script(&whole, &other);
+    let whole = create_disk();
+    run_script(&whole, &other);
     let points = whole.operations();
     assert!(points > 20, "{points}");
 
     for point in sample(0..points) {
-        let fs = disk();
+        let fs = create_disk();
         fs.power_cut_at(point);
-        let published = script(&fs, &other);
+        let published = run_script(&fs, &other);
 
         for survivors in
             [Survivors::None, Survivors::All, Survivors::Random(point), Survivors::Random(!point)]
@@ -142,9 +149,9 @@ fn i5_published_snapshots_survive_a_power_cut_at_any_operation() {
 #[test]
 fn i5_crash_check_detects_a_disk_that_ignores_fsync() {
     let other = PeerSnapshot::new();
-    let fs = disk();
-    fs.lying_sync(true);
-    let published = script(&fs, &other);
+    let fs = create_disk();
+    fs.set_lying_sync(true);
+    let published = run_script(&fs, &other);
 
     assert!(check_invariants(&fs.crash(Survivors::None), &published).is_err());
 }
@@ -152,22 +159,22 @@ fn i5_crash_check_detects_a_disk_that_ignores_fsync() {
 #[test]
 fn i5_a_snapshot_whose_sync_or_write_fails_is_not_published() {
     let other = PeerSnapshot::new();
-    let whole = disk();
-    script(&whole, &other);
+    let whole = create_disk();
+    run_script(&whole, &other);
 
     for n in sample(1..whole.syncs()) {
-        let fs = disk();
+        let fs = create_disk();
         fs.fail_sync(n);
-        let published = script(&fs, &other);
+        let published = run_script(&fs, &other);
         assert!(published.len() < 4, "sync {n} failed and nobody noticed");
         assert_eq!(check_invariants(&fs.crash(Survivors::None), &published), Ok(()), "sync {n}");
         assert_eq!(check_invariants(&fs.restart(), &published), Ok(()), "sync {n}");
     }
 
     for n in sample(1..=whole.operations()) {
-        let fs = disk();
+        let fs = create_disk();
         fs.fail_write(n);
-        let published = script(&fs, &other);
+        let published = run_script(&fs, &other);
         assert_eq!(check_invariants(&fs.crash(Survivors::None), &published), Ok(()), "write {n}");
     }
 }

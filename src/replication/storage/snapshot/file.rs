@@ -40,9 +40,12 @@ impl SnapshotFile {
     pub(super) fn open(fs: &Fs, path: &Path) -> Result<Self, SnapshotError> {
         let file = fs.open(path, OpenMode::Read).map_err(SnapshotError::Io)?;
         let bytes = file.len().map_err(SnapshotError::Io)?;
-        let state_meta = reader(&file, bytes, path)?.state_meta().clone();
+        let state_meta = open_reader(&file, bytes, path)?.state_meta().clone();
 
         let mut trailer = [0; TRAILER_BYTES];
+
+        // The subtraction cannot underflow: reading the header fails if the file is too short for a
+        // trailer.
         file.read_at(&mut trailer, bytes - TRAILER_BYTES as u64).map_err(SnapshotError::Io)?;
         if format::trailer(state_meta.records, state_meta.sum) != trailer[..] {
             let problem = "it has no valid trailer: it is truncated or corrupt";
@@ -91,7 +94,7 @@ impl SnapshotFile {
 
     /// Returns a reader of the file's records.
     pub(super) fn reader(&self) -> Result<SnapshotReader<'_>, SnapshotError> {
-        reader(&self.0.file, self.bytes(), &self.0.path)
+        open_reader(&self.0.file, self.bytes(), &self.0.path)
     }
 
     /// Reads the whole file and verifies all its checksums, digests and counts (I4, I5).
@@ -103,7 +106,7 @@ impl SnapshotFile {
     }
 }
 
-fn reader<'a>(
+fn open_reader<'a>(
     file: &'a File,
     bytes: u64,
     path: &Path,

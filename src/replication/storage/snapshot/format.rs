@@ -22,7 +22,8 @@ use crate::storage::state_store::TableRecord;
 pub(super) const MAGIC: &[u8; 8] = b"HFSNAP01";
 /// The snapshot file format version that is written and read.
 pub(super) const VERSION: u32 = 3;
-/// The magic and the format version with which the snapshot in a backup of 0.1.0 begins.
+/// The magic and the format version at the start of the snapshot in a backup that release 0.1.0
+/// wrote.
 pub(crate) const START_OF_0_1: [u8; 12] = *b"HFSNAP01\x02\0\0\0";
 /// Body size, in bytes, at which a snapshot block is closed and the next one begins.
 pub(super) const BLOCK_BYTES: usize = 128 * 1024;
@@ -77,6 +78,7 @@ pub(super) fn push_record(body: &mut BytesMut, (table, (key, value)): &TableReco
 
 /// Encodes a snapshot block with the given body. Returns `None` if the body is too long.
 pub(super) fn block(body: &[u8]) -> Option<Bytes> {
+    // The tag byte and the body length take 5 bytes.
     let mut piece = BytesMut::with_capacity(5 + body.len() + CHECKSUM_BYTES);
     piece.put_u8(BLOCK);
     piece.put_u32_le(u32::try_from(body.len()).ok()?);

@@ -10,6 +10,8 @@ use holdfast_state::{Digest, Table};
 use super::Snapshots;
 use super::format::{self, BLOCK, CHECKSUM_BYTES, HEADER_BYTES, TRAILER_BYTES};
 use crate::storage::state_store::StateStore;
+#[cfg(test)]
+use crate::storage::state_store::TableRecord;
 
 /// Size of each received chunk.
 const CHUNK_BYTES: usize = 300;
@@ -32,14 +34,19 @@ pub(crate) fn is_accepted(bytes: &[u8]) -> bool {
     }
 
     let Ok(file) = receiver.finish() else {
-        let left = fs.read_dir(dir);
-        assert!(left.is_ok_and(|left| left.is_empty()), "a refused snapshot left something");
+        let leftovers = fs.read_dir(dir);
+        assert!(
+            leftovers.is_ok_and(|leftovers| leftovers.is_empty()),
+            "a refused snapshot left something"
+        );
         return false;
     };
 
     let records = file.reader().map(|mut reader| {
-        let blocks = std::iter::from_fn(|| reader.next_records().ok()?);
-        blocks.flatten().filter(|(table, _)| *table != Table::Meta).count()
+        std::iter::from_fn(|| reader.next_records().ok()?)
+            .flatten()
+            .filter(|(table, _)| *table != Table::Meta)
+            .count()
     });
     assert_eq!(records.ok(), usize::try_from(file.meta().records).ok());
 
@@ -56,7 +63,9 @@ pub(crate) fn with_fixed_checksums(bytes: &[u8]) -> Vec<u8> {
 
 fn try_fix_checksums(bytes: &[u8]) -> Option<Vec<u8>> {
     let blocks_end = bytes.len().checked_sub(TRAILER_BYTES)?;
-    let state_meta_length = length(bytes, HEADER_BYTES.checked_sub(4)?)?;
+
+    // The length of the state metadata is the last field (4 bytes) of the header's fixed part.
+    let state_meta_length = read_length(bytes, HEADER_BYTES.checked_sub(4)?)?;
     let mut out = Vec::new();
     let mut offset = copy_with_checksum(
         bytes,
@@ -69,7 +78,8 @@ fn try_fix_checksums(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut sum = Digest::ZERO;
     let mut count = 0;
     while offset < blocks_end {
-        let end = length(bytes, offset.checked_add(1)?)?.checked_add(5)?;
+        // A block starts with 5 bytes: the tag byte and the body length.
+        let end = read_length(bytes, offset.checked_add(1)?)?.checked_add(5)?;
         let body = bytes.get(offset.checked_add(5)?..offset.checked_add(end)?)?;
         if bytes.get(offset) == Some(&BLOCK) {
             for (table, (key, value)) in format::records(Bytes::copy_from_slice(body))? {
@@ -105,40 +115,24 @@ fn copy_with_checksum(
     Some(next)
 }
 
-fn length(bytes: &[u8], offset: usize) -> Option<usize> {
+fn read_length(bytes: &[u8], offset: usize) -> Option<usize> {
     let length = bytes.get(offset..)?.first_chunk::<4>()?;
     usize::try_from(u32::from_le_bytes(*length)).ok()
 }
 
 #[cfg(test)]
 pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
-    use bytes::BytesMut;
     use holdfast_state::{Position, StateMeta};
 
-    let file = |state_meta: &StateMeta, records: &[(Table, &[u8], &[u8])]| {
-        let mut bytes = format::header(&state_meta.encode()).unwrap().to_vec();
-        for records in records.chunks(2) {
-            let mut body = BytesMut::new();
-            for (table, key, value) in records {
-                let record = (*table, (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-                format::push_record(&mut body, &record).unwrap();
-            }
-            bytes.extend_from_slice(&format::block(&body).unwrap());
-        }
+    let empty = encode_seed(&StateMeta::default(), &[]);
 
-        bytes.extend_from_slice(&[0; TRAILER_BYTES]);
-        with_fixed_checksums(&bytes)
-    };
-
-    let mut seeds = vec![("snapshot", "empty".to_owned(), file(&StateMeta::default(), &[]))];
-
-    let mut state: Vec<(Table, &[u8], &[u8])> = vec![
-        (Table::Devices, &[1; 16], b"a device"),
-        (Table::Audit, &[0, 0, 0, 0, 0, 0, 0, 1], b"a record"),
-        (Table::Grants, b"alice\0\x05", b""),
+    let mut state = vec![
+        seed_record(Table::Devices, &[1; 16], b"a device"),
+        seed_record(Table::Audit, &[0, 0, 0, 0, 0, 0, 0, 1], b"a record"),
+        seed_record(Table::Grants, b"alice\0\x05", b""),
     ];
     let mut sum = Digest::ZERO;
-    for (table, key, value) in &state {
+    for (table, (key, value)) in &state {
         sum.add(Digest::of_record(*table, key, value));
     }
 
@@ -149,9 +143,32 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         ..StateMeta::default()
     };
 
-    let encoded = state_meta.encode();
     let (table, key) = StateMeta::record_key();
-    state.insert(0, (table, key, &encoded));
-    seeds.push(("snapshot", "three-records".to_owned(), file(&state_meta, &state)));
-    seeds
+    state.insert(0, seed_record(table, key, &state_meta.encode()));
+    vec![
+        ("snapshot", "empty".to_owned(), empty),
+        ("snapshot", "three-records".to_owned(), encode_seed(&state_meta, &state)),
+    ]
+}
+
+/// Copies a key and a value into a record of `table`.
+#[cfg(test)]
+fn seed_record(table: Table, key: &[u8], value: &[u8]) -> TableRecord {
+    (table, (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))
+}
+
+/// Encodes a snapshot file with two records in each block.
+#[cfg(test)]
+fn encode_seed(state_meta: &holdfast_state::StateMeta, records: &[TableRecord]) -> Vec<u8> {
+    let mut bytes = format::header(&state_meta.encode()).unwrap().to_vec();
+    for block in records.chunks(2) {
+        let mut body = bytes::BytesMut::new();
+        for record in block {
+            format::push_record(&mut body, record).unwrap();
+        }
+        bytes.extend_from_slice(&format::block(&body).unwrap());
+    }
+
+    bytes.extend_from_slice(&[0; TRAILER_BYTES]);
+    with_fixed_checksums(&bytes)
 }

@@ -62,9 +62,9 @@ impl<'a> SnapshotReader<'a> {
         let mut sum = Digest::ZERO;
         let mut count = 0;
         while let Some(records) = self.next_records()? {
-            let (block_sum, block_count) = Digest::recount(records);
-            sum.add(block_sum);
-            count += block_count;
+            let block = Digest::recount(records);
+            sum.add(block.sum);
+            count += block.records;
         }
 
         if (sum, count) != (self.declared.sum, self.declared.records) {
@@ -73,9 +73,9 @@ impl<'a> SnapshotReader<'a> {
         Ok(())
     }
 
-    /// Verifies a file whose records were checked against their digest while they were written.
-    /// `written` is the CRC32C of the state metadata and the bodies of all blocks. It reveals an
-    /// intact block in the wrong place.
+    /// Verifies a file whose records were already checked against their digest while they were
+    /// written. `written` is the CRC32C of the state metadata and the bodies of all blocks. Unlike
+    /// the checksums of single blocks, it also detects an intact block in the wrong place.
     pub(super) fn verify_written(mut self, written: u32) -> Result<(), SnapshotError> {
         let mut checksum = crc32c::crc32c(&self.declared.encode());
         while let Some(body) = self.next_block()? {
@@ -96,21 +96,28 @@ impl<'a> SnapshotReader<'a> {
         observe: &mut dyn FnMut(&[TableRecord], u64),
     ) -> Result<StagedState, SnapshotError> {
         let mut block = Vec::new().into_iter();
-        let mut next_record = || {
-            while block.as_slice().is_empty() {
-                let Some(records) = self.next_records()? else { return Ok(None) };
-                observe(&records, self.offset);
-                block = records.into_iter();
-            }
-            Ok(block.next())
-        };
+        let records = std::iter::from_fn(|| self.next_record(&mut block, observe).transpose());
 
-        match store.stage(std::iter::from_fn(|| next_record().transpose())) {
+        match store.stage(records) {
             Err(SnapshotError::StateStore(StateStoreError::Digest { .. })) => {
                 Err(self.damaged(DIGEST_MISMATCH))
             }
-            loaded => loaded,
+            result => result,
         }
+    }
+
+    /// Returns the next record of `block`, which is refilled when it is empty.
+    fn next_record(
+        &mut self,
+        block: &mut std::vec::IntoIter<TableRecord>,
+        observe: &mut dyn FnMut(&[TableRecord], u64),
+    ) -> Result<Option<TableRecord>, SnapshotError> {
+        while block.as_slice().is_empty() {
+            let Some(records) = self.next_records()? else { return Ok(None) };
+            observe(&records, self.offset);
+            *block = records.into_iter();
+        }
+        Ok(block.next())
     }
 
     /// Returns the records of the next block, or `None` after the trailer.
@@ -123,15 +130,18 @@ impl<'a> SnapshotReader<'a> {
             return Ok(None);
         };
 
-        let records = format::records(body);
-        let records = records.ok_or_else(|| self.damaged("a block can't be decoded"))?;
+        let records =
+            format::records(body).ok_or_else(|| self.damaged("a block can't be decoded"))?;
 
-        // The digest does not depend on the order, so it would not reveal exchanged blocks.
+        // Check the order of the keys explicitly. The digest does not depend on the order, so it
+        // would not reveal that two blocks were swapped.
         let mut last = self.last_key.as_ref().map(|(table, key)| (*table, key));
         for (table, (key, value)) in &records {
-            if last.replace((*table, key)) >= Some((*table, key)) {
+            if last >= Some((*table, key)) {
                 return Err(self.damaged("its records are out of order"));
             }
+            last = Some((*table, key));
+
             if (*table, key.as_ref()) == StateMeta::record_key() {
                 self.recorded = self.decode_state_meta(value)?;
             }
@@ -145,7 +155,8 @@ impl<'a> SnapshotReader<'a> {
     pub(super) fn next_block(&mut self) -> Result<Option<Bytes>, SnapshotError> {
         if self.bytes_before_trailer() == 0 {
             let expected = format::trailer(self.declared.records, self.declared.sum);
-            if self.read(&[], TRAILER_BYTES)? != expected {
+            let trailer = self.read(&[], TRAILER_BYTES)?;
+            if trailer != expected {
                 return Err(self.damaged("its trailer is corrupt"));
             }
             return Ok(None);
@@ -168,8 +179,9 @@ impl<'a> SnapshotReader<'a> {
         }
 
         let start = self.read(&[], HEADER_BYTES)?;
-        let fields = start.strip_prefix(format::MAGIC);
-        let mut fields = fields.ok_or_else(|| self.damaged("it is not a snapshot"))?;
+        let mut fields = start
+            .strip_prefix(format::MAGIC)
+            .ok_or_else(|| self.damaged("it is not a snapshot"))?;
         if fields.get_u32_le() != format::VERSION {
             return Err(self.damaged("its format version is unknown, or its header is corrupt"));
         }
@@ -194,8 +206,9 @@ impl<'a> SnapshotReader<'a> {
             return Err(self.damaged(damage));
         }
 
-        let piece = format::strip_checksum(self.read(start, length + CHECKSUM_BYTES)?);
-        Ok(piece.ok_or_else(|| self.damaged(damage))?.slice(start.len()..))
+        let piece = self.read(start, length + CHECKSUM_BYTES)?;
+        let content = format::strip_checksum(piece).ok_or_else(|| self.damaged(damage))?;
+        Ok(content.slice(start.len()..))
     }
 
     /// Returns `start`, followed by the next `length` bytes.

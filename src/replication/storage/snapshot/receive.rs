@@ -16,7 +16,8 @@ use super::{
 };
 use crate::storage::state_store::{StagedState, StateStore};
 
-/// Number of bytes written to the file between syncs. Meanwhile, the WAL writes only votes.
+/// Number of bytes written to the file between syncs. While a snapshot is being received, the WAL
+/// writes only votes, so a large sync delays little.
 pub(super) const SYNC_BYTES: u64 = 8 * 1024 * 1024;
 
 /// A function that waits for background work, and returns its result.
@@ -30,8 +31,10 @@ fn spawn<T: Send + 'static>(
         return Ok(Box::new(work));
     }
 
-    let thread = std::thread::Builder::new().name("snapshot".to_owned()).spawn(work);
-    let thread = thread.map_err(|_| SnapshotError::Thread("can't be started"))?;
+    let thread = std::thread::Builder::new()
+        .name("snapshot".to_owned())
+        .spawn(work)
+        .map_err(|_| SnapshotError::Thread("can't be started"))?;
     Ok(Box::new(move || thread.join().map_err(|_| SnapshotError::Thread("panicked"))?))
 }
 
@@ -71,8 +74,8 @@ impl io::Read for GrowingFileCursor {
     }
 }
 
-/// The receiver of a snapshot from another node. Dropping it unfinished deletes the temporary file
-/// and the records that were loaded, and blocks.
+/// The receiver of a snapshot from another node. If it is dropped before it is finished, it deletes
+/// the temporary file and the records that were loaded. Dropping it blocks.
 pub struct SnapshotReceiver {
     snapshots: Snapshots,
     path: PathBuf,
@@ -118,9 +121,11 @@ impl Snapshots {
             loader: None,
         };
 
-        receiver.loader = Some(spawn(move || {
-            snapshots.stage(SnapshotReader::new(Box::new(cursor), size_bytes, &path)?, &store)
-        })?);
+        let loader = spawn(move || {
+            let reader = SnapshotReader::new(Box::new(cursor), size_bytes, &path)?;
+            snapshots.stage(reader, &store)
+        })?;
+        receiver.loader = Some(loader);
         Ok(receiver)
     }
 }
@@ -144,17 +149,21 @@ impl SnapshotReceiver {
         });
         self.growing.set_length(Some(self.offset));
 
+        // Start a sync each time the file grows past a multiple of `SYNC_BYTES`.
         if offset / SYNC_BYTES != self.offset / SYNC_BYTES {
             self.wait_for_sync()?;
             let growing = Arc::clone(&self.growing);
-            self.sync = Some(spawn(move || growing.file.sync_data().map_err(SnapshotError::Io))?);
+            let sync = spawn(move || growing.file.sync_data().map_err(SnapshotError::Io))?;
+            self.sync = Some(sync);
         }
         Ok(())
     }
 
-    /// Returns the result of the running sync. A later sync would not report its failure again.
+    /// Waits for the running sync, if any, and returns its result. The result must be checked,
+    /// because a later sync would not report the same failure again.
     fn wait_for_sync(&mut self) -> Result<(), SnapshotError> {
-        self.sync.take().map_or(Ok(()), |join| join())
+        let Some(join) = self.sync.take() else { return Ok(()) };
+        join()
     }
 
     /// Syncs the file, waits until all its records are staged, and publishes the file. The staged
@@ -166,14 +175,18 @@ impl SnapshotReceiver {
         self.wait_for_sync()?;
         self.growing.file.sync_all().map_err(SnapshotError::Io)?;
 
-        let Some(join_loader) = self.loader.take_if(|_| self.offset == self.size_bytes) else {
+        let join_loader = if self.offset == self.size_bytes { self.loader.take() } else { None };
+        let Some(join_loader) = join_loader else {
             return Err(SnapshotError::damaged(&self.path, "it does not have the announced size"));
         };
-        let staged = join_loader()?;
+        let state = join_loader()?;
 
         let file = SnapshotFile::open(&self.snapshots.fs, &self.path)?;
         let file = self.snapshots.publish(&self.path, &file)?;
-        let staged = StagedSnapshot { file: file.clone(), state: staged };
+        let staged = StagedSnapshot { file: file.clone(), state };
+
+        // Bind the previous staged state to a name, so that it is dropped, and thereby deleted,
+        // after the lock has been released.
         let _deleted_after_the_lock = self.snapshots.staged.lock().replace(staged);
         Ok(file)
     }
@@ -181,8 +194,11 @@ impl SnapshotReceiver {
 
 impl Drop for SnapshotReceiver {
     fn drop(&mut self) {
+        // Cancel the transfer first, because the loader may be waiting for more bytes.
         self.growing.set_length(None);
-        if let Some(Err(error)) = self.loader.take().map(|join| join()) {
+        if let Some(join_loader) = self.loader.take()
+            && let Err(error) = join_loader()
+        {
             tracing::debug!(?error, "stopped loading an unfinished snapshot");
         }
 
@@ -196,8 +212,8 @@ impl Drop for SnapshotReceiver {
         *self.snapshots.incoming.lock() = None;
 
         let fs = &self.snapshots.fs;
-        // After the rename there is nothing to delete. A file that cannot be deleted now is deleted
-        // at the next open.
+        // If the snapshot was published, the temporary file has been renamed and no longer exists.
+        // A file that cannot be deleted now is deleted when the snapshot directory is next opened.
         if fs.exists(&self.path).unwrap_or(false)
             && let Err(error) = fs.remove_file(&self.path)
         {

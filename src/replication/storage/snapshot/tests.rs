@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use holdfast_core::fs::StdFs;
-use holdfast_state::{Digest, MemoryStore, StateMeta, Store, Table, WriteSet};
+use holdfast_state::{Digest, MemoryStore, RecordTotals, StateMeta, Store, Table, WriteSet};
 
 use super::*;
 use crate::storage::recovery::{LogBounds, RecoveryError, open_state_store};
@@ -37,7 +37,7 @@ pub(super) fn difference(before: &[TableRecord], model: &MemoryStore) -> WriteSe
 fn commit_changes(store: &StateStore, model: &MemoryStore, index: u64, mut changes: WriteSet) {
     model.commit(changes.clone()).unwrap();
 
-    let (sum, records) = Digest::recount(model.records());
+    let RecordTotals { sum, records } = Digest::recount(model.records());
     let position = Some(Position { term: 1, index });
     let state_meta = StateMeta { position, sum, records, ..StateMeta::default() };
 

@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::fs::{File, Fs, OpenMode};
 use holdfast_proto::v1::SnapshotProgress;
-use holdfast_state::{Digest, StateMeta, StoreError, Table, WriteSet};
+use holdfast_state::{Digest, RecordTotals, StateMeta, StoreError, Table, WriteSet};
 
 use super::{SnapshotError, SnapshotReader, format};
 use crate::storage::pipeline;
@@ -52,7 +52,7 @@ impl SnapshotWriter {
     /// Like [`Self::copy_block`], but applies `changes` to the records and to the digest.
     fn change_block(&mut self, body: Bytes, changes: WriteSet) -> Result<(), SnapshotError> {
         let old_records = format::records(body).unwrap_or_default();
-        let (sum, records) = Digest::recount(old_records.clone());
+        let RecordTotals { sum, records } = Digest::recount(old_records.clone());
         self.sum.remove(sum);
         self.records = self.records.saturating_sub(records);
 
@@ -75,7 +75,8 @@ impl SnapshotWriter {
     fn put_block(&mut self, body: Bytes) -> Result<(), SnapshotError> {
         self.copy_block(&body)?;
 
-        let (sum, records) = Digest::recount(format::records(body).unwrap_or_default());
+        let RecordTotals { sum, records } =
+            Digest::recount(format::records(body).unwrap_or_default());
         self.sum.add(sum);
         self.records += records;
         Ok(())
@@ -88,7 +89,8 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Like [`Self::write`], but shares the disk with the WAL.
+    /// Like [`Self::write`], but syncs after every [`SYNC_BYTES`] and then pauses, to leave disk
+    /// time to the WAL.
     fn write_throttled(&mut self) -> Result<(), SnapshotError> {
         let before = self.offset;
         self.write()?;
@@ -131,21 +133,19 @@ pub(super) fn write_frozen(
     let state_meta = frozen.state_meta().cloned().unwrap_or_default();
     let mut out = SnapshotWriter::create(fs, path, &state_meta)?;
 
-    let batches = std::iter::from_fn(|| {
-        let blocks = std::iter::from_fn(|| next_block(&mut frozen).transpose());
-        let batch = blocks.take(BLOCKS_PER_WRITE).collect::<Result<Vec<_>, _>>();
-        Some(batch).filter(|batch| !batch.as_ref().is_ok_and(Vec::is_empty))
-    });
-
+    let batches = std::iter::from_fn(|| next_batch(&mut frozen).transpose());
     pipeline::run(batches, |batch| {
-        batch.into_iter().try_for_each(|body| out.put_block(body))?;
+        for body in batch {
+            out.put_block(body)?;
+        }
         progress(SnapshotProgress { done_records: out.records, total_records: state_meta.records });
         out.write_throttled()
     })?;
 
     check_state_meta(path, &state_meta, out.sum, out.records)?;
     let checksum = out.checksum;
-    out.finish().map(|()| checksum)
+    out.finish()?;
+    Ok(checksum)
 }
 
 /// Like [`write_frozen`], for the records of a verified snapshot with `changes` applied to them.
@@ -168,28 +168,43 @@ pub(super) fn write_changed(
         let mut records = format::records(body.clone()).unwrap_or_default();
         done_records = total_records.min(done_records + records.len() as u64);
 
+        // Blocks and changes are both sorted by table and key. The changes that belong to this
+        // block are therefore all remaining changes up to the block's last key.
         let last = records.pop().map(|(table, (key, _))| (table, key));
-        let mut due = WriteSet::default();
+        let mut due_changes = WriteSet::default();
         while let Some(first) = changes.0.first_entry()
             && Some(first.key()) <= last.as_ref()
         {
-            due.0.extend([first.remove_entry()]);
+            due_changes.0.extend([first.remove_entry()]);
         }
 
-        if due.0.is_empty() {
+        if due_changes.0.is_empty() {
             out.copy_block(&body)?;
         } else {
-            out.change_block(body, due)?;
+            out.change_block(body, due_changes)?;
         }
 
         progress(SnapshotProgress { done_records, total_records });
         out.write()
     })?;
 
+    // The remaining changes sort after the last block's last key, so they form new blocks.
     out.change_block(Bytes::new(), changes)?;
     check_state_meta(path, state_meta, out.sum, out.records)?;
     let checksum = out.checksum;
-    out.finish().map(|()| checksum)
+    out.finish()?;
+    Ok(checksum)
+}
+
+/// Encodes the bodies of the blocks for one write. Returns `None` after the last record.
+fn next_batch(frozen: &mut FrozenState) -> Result<Option<Vec<Bytes>>, SnapshotError> {
+    let mut batch = Vec::new();
+    while batch.len() < BLOCKS_PER_WRITE
+        && let Some(body) = next_block(frozen)?
+    {
+        batch.push(body);
+    }
+    Ok((!batch.is_empty()).then_some(batch))
 }
 
 /// Encodes the next records as the body of a block. Returns `None` after the last record.
@@ -205,12 +220,13 @@ fn next_block(
             continue;
         }
 
+        // The margin leaves room for the record's table tag and length fields.
         if body.len() + key.len() + value.len() > format::MAX_BLOCK_BYTES - 1024 {
             return Err(SnapshotError::TooLarge);
         }
         format::push_record(&mut body, &record).ok_or(SnapshotError::TooLarge)?;
     }
-    Ok(Some(body.freeze()).filter(|body| !body.is_empty()))
+    Ok((!body.is_empty()).then(|| body.freeze()))
 }
 
 /// Rejects a snapshot of a state store whose records do not match its state metadata (I4).

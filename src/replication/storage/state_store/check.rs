@@ -48,44 +48,22 @@ impl StateStore {
     ) -> Result<(), StateStoreError> {
         let inner = Arc::clone(&self.inner);
         let dir = dir.to_owned();
-        let failed = StateStoreError::io("start the check of", &dir);
+        let start_error = StateStoreError::io("start the check of", &dir);
         self.mark_unverified(&dir)?;
 
         let (lock_signal, lock_taken) = mpsc::channel::<()>();
-        let check = move || {
-            let _writer_lock = inner.drain.lock();
-            drop(lock_signal);
-            lower_thread_priority();
+        std::thread::Builder::new()
+            .name("state-check".to_owned())
+            .spawn(move || {
+                let _writer_lock = inner.drain.lock();
+                drop(lock_signal);
+                lower_thread_priority();
+                inner.verify_or_poison(&dir);
+            })
+            .map_err(start_error)?;
 
-            let begun = Instant::now();
-            let checked = Arc::clone(&inner);
-            let verdict = run_with_watchdog(STALL_TIMEOUT, move |progress| {
-                catch_engine_panic(|| checked.verify(progress)).ok()
-            });
-
-            let (give_up, problem): (fn(&Path), _) = match verdict {
-                Ok(Some(Some(Ok(())))) => return inner.mark_verified(&dir, begun),
-                Ok(Some(Some(Err(StateStoreError::Store(StoreError::Closed))))) => {
-                    return StoreDir::cancel_recovery_attempt(&dir);
-                }
-                Ok(Some(Some(Err(error)))) => {
-                    (StoreDir::mark_corrupt, format!("is damaged: {error}"))
-                }
-                Ok(Some(None)) => {
-                    (StoreDir::mark_corrupt, "is damaged: its engine panicked".to_owned())
-                }
-                // The disk may be the cause, so a state store that cannot be rebuilt is tried
-                // again.
-                Ok(None) => (StoreDir::mark_hung, "makes its engine hang".to_owned()),
-                Err(error) => (StoreDir::mark_hung, format!("can't be checked: {error}")),
-            };
-
-            give_up(&dir);
-            inner.poison(&StoreError::Engine(format!("the state store {problem}")));
-        };
-
-        std::thread::Builder::new().name("state-check".to_owned()).spawn(check).map_err(failed)?;
-        // Nothing is ever sent: the iteration ends once the thread holds the lock.
+        // Wait until the thread holds the `drain` lock. Nothing is ever sent on the channel: the
+        // iteration ends when the thread drops the sender.
         lock_taken.iter().for_each(drop);
         Ok(())
     }
@@ -97,9 +75,9 @@ impl StateStore {
         let unverified = Arc::clone(&self.inner.unverified);
         unverified.store(true, Ordering::Release);
 
-        *slot = slot.take().map(|engine| {
-            Box::new(UnverifiedEngine::new(engine, sums, unverified, dir.to_owned())) as _
-        });
+        if let Some(engine) = slot.take() {
+            *slot = Some(Box::new(UnverifiedEngine::new(engine, sums, unverified, dir.to_owned())));
+        }
         Ok(())
     }
 
@@ -111,10 +89,49 @@ impl StateStore {
 }
 
 impl Inner {
+    /// Verifies the state store under the watchdog, and records the outcome in `dir`. The caller
+    /// must hold the `drain` lock.
+    fn verify_or_poison(self: &Arc<Self>, dir: &Path) {
+        let start_time = Instant::now();
+        let inner = Arc::clone(self);
+        let verdict = run_with_watchdog(STALL_TIMEOUT, move |progress| {
+            catch_engine_panic(|| inner.verify(progress)).ok()
+        });
+
+        // From the outside in, the layers of `verdict` are: whether the watchdog could run the
+        // check, `None` if the engine hung, `None` if the engine panicked, and the result of the
+        // verification.
+        let problem = match verdict {
+            Ok(Some(Some(Ok(())))) => return self.mark_verified(dir, start_time),
+            Ok(Some(Some(Err(StateStoreError::Store(StoreError::Closed))))) => {
+                return StoreDir::cancel_recovery_attempt(dir);
+            }
+            Ok(Some(Some(Err(error)))) => {
+                StoreDir::mark_corrupt(dir);
+                format!("is damaged: {error}")
+            }
+            Ok(Some(None)) => {
+                StoreDir::mark_corrupt(dir);
+                "is damaged: its engine panicked".to_owned()
+            }
+            // A hang may be caused by the disk and not by damage. The state store is therefore
+            // marked as hung instead of corrupt, so that it is tried again if it cannot be rebuilt.
+            Ok(None) => {
+                StoreDir::mark_hung(dir);
+                "makes its engine hang".to_owned()
+            }
+            Err(error) => {
+                StoreDir::mark_hung(dir);
+                format!("can't be checked: {error}")
+            }
+        };
+        self.poison(&StoreError::Engine(format!("the state store {problem}")));
+    }
+
     /// Marks the state store as verified. Must be called before writes to the engine resume.
-    fn mark_verified(&self, dir: &Path, begun: Instant) {
+    fn mark_verified(&self, dir: &Path, start_time: Instant) {
         self.unverified.store(false, Ordering::Release);
-        tracing::info!(seconds = begun.elapsed().as_secs_f32(), "the state store is intact");
+        tracing::info!(seconds = start_time.elapsed().as_secs_f32(), "the state store is intact");
         if let Err(error) = StoreDir::reset_recovery_attempts(dir) {
             tracing::warn!(
                 %error,

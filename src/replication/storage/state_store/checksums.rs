@@ -29,6 +29,14 @@ pub(super) struct Section {
     number: u64,
 }
 
+/// The range of engine keys in a section.
+pub(super) struct SectionBounds {
+    /// The section's smallest engine key.
+    pub(super) start: Vec<u8>,
+    /// The smallest key after the section, if there is one.
+    pub(super) end: Option<Bytes>,
+}
+
 fn is_sequential(tag: u8) -> bool {
     Table::from_tag(tag).is_some_and(Table::is_sequential)
 }
@@ -45,17 +53,25 @@ impl Section {
         Self { tag: *tag, number }
     }
 
-    /// Returns the section's smallest engine key, and the smallest key after the section.
-    pub(super) fn bounds(self) -> (Vec<u8>, Option<Bytes>) {
+    /// Returns the range of the section's engine keys.
+    pub(super) fn bounds(self) -> SectionBounds {
         let Self { tag, number } = self;
+
+        // The number of a sequential section is a sequence number without its low 16 bits
+        // (`SEQUENTIAL_BITS`). Its low 6 bytes are therefore the first 6 bytes of the sequence
+        // numbers in the section. In any other table, the number is the single first byte of the
+        // keys.
         let [_, _, sequential @ ..] = number.to_be_bytes();
         let [.., first] = sequential;
         let prefix =
             if is_sequential(tag) { [&[tag], &sequential[..]].concat() } else { vec![tag, first] };
 
         let end = successor(&prefix);
+
+        // The first section also contains the keys that are shorter than the prefix, such as the
+        // empty key.
         let start = if number == 0 { vec![tag] } else { prefix };
-        (start, end)
+        SectionBounds { start, end }
     }
 }
 
@@ -71,18 +87,21 @@ pub(super) struct SectionChecksum {
 impl SectionChecksum {
     /// Updates the checksums for a change of the value stored under an engine key.
     pub(super) fn change(&mut self, key: &[u8], old: Option<&Bytes>, new: Option<&Bytes>) {
-        let contribution = |stored: Option<&Bytes>| {
-            let checksum = stored.and_then(|stored| stored.first_chunk());
-            checksum.map_or_else(Self::default, |sum| Self {
-                keys: crc32c::crc32c(key),
-                values: u32::from_le_bytes(*sum),
-            })
-        };
-        let old = contribution(old);
-        let new = contribution(new);
+        let old = Self::of_pair(key, old);
+        let new = Self::of_pair(key, new);
 
         self.keys = self.keys.wrapping_sub(old.keys).wrapping_add(new.keys);
         self.values = self.values.wrapping_sub(old.values).wrapping_add(new.values);
+    }
+
+    /// Returns what one engine pair contributes to the checksums.
+    fn of_pair(key: &[u8], stored: Option<&Bytes>) -> Self {
+        match stored.and_then(|stored| stored.first_chunk()) {
+            Some(checksum) => {
+                Self { keys: crc32c::crc32c(key), values: u32::from_le_bytes(*checksum) }
+            }
+            None => Self::default(),
+        }
     }
 }
 
@@ -94,8 +113,7 @@ impl SectionChecksums {
     /// Reads the section checksums stored in an engine. They are empty if none were stored.
     pub(super) fn load(engine: &dyn Engine) -> Result<Self, EngineError> {
         let Some(stored) = engine.get(&KEY)? else { return Ok(Self::default()) };
-        let sums = payload(&KEY, &stored).and_then(Self::decode);
-        sums.ok_or_else(|| {
+        payload(&KEY, &stored).and_then(Self::decode).ok_or_else(|| {
             EngineError("the state store is damaged: its checksums can't be read".to_owned())
         })
     }

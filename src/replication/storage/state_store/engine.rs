@@ -35,8 +35,8 @@ impl From<EngineError> for StoreError {
 /// The position of a key in the insertion order of its section.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct InsertionOrder {
-    /// The key's record number. `None` means that the key is absent, but an absent key may also get
-    /// the number of another key.
+    /// The key's record number. `None` proves that the key is absent. `Some` does not prove that it
+    /// is present, because the lookup of an absent key may return the number of another key.
     pub(super) number: Option<u32>,
     /// The number that the next new key will get.
     pub(super) next: u32,
@@ -69,6 +69,8 @@ pub(super) trait Engine: fmt::Debug + Send + Sync {
         loop {
             let pairs = self.range(&from, end, PAGE_PAIRS)?;
             let Some((last, _)) = pairs.last() else { return Ok(()) };
+
+            // Appending a zero byte gives the smallest key after `last`.
             from = [last, &[0][..]].concat();
             visitor(&pairs)?;
         }
@@ -120,8 +122,12 @@ impl Engine for MemoryEngine {
 
         let records = self.0.read();
         let end = end.map_or(Bound::Unbounded, Bound::Excluded);
-        let range = records.range::<[u8], _>((Bound::Included(from), end)).take(limit);
-        Ok(range.map(|(key, value)| (key.clone(), value.clone())).collect())
+        let pairs = records
+            .range::<[u8], _>((Bound::Included(from), end))
+            .take(limit)
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
+        Ok(pairs)
     }
 
     fn apply(&self, writes: &[EngineWrite]) -> Result<(), EngineError> {

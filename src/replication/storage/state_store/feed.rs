@@ -1,8 +1,7 @@
 //! A change feed of the tables that reports are built from, for a consumer that keeps them in
 //! memory. A commit only appends to the feed and never waits for the consumer.
 
-use bytes::Bytes;
-use holdfast_state::{Table, WriteSet};
+use holdfast_state::{ChangedRecord, Table, WriteSet};
 use parking_lot::Mutex;
 
 /// The tables whose changes the change feed records, because reports are built from them.
@@ -14,8 +13,7 @@ const TRACKED_TABLES: [Table; 4] =
 pub struct Changes {
     /// True if all records were replaced. The consumer must then reload everything.
     pub replaced: bool,
-    /// The changed records by table and key. The value is `None` for a deleted record.
-    pub records: Vec<(Table, Bytes, Option<Bytes>)>,
+    pub records: Vec<ChangedRecord>,
 }
 
 /// Buffer of the changes to the report tables that the consumer has not read yet. Holds `None`
@@ -32,11 +30,13 @@ impl ChangeFeed {
     pub(super) fn record_commit(&self, changes: &WriteSet) {
         let Some(pending) = &mut *self.0.lock() else { return };
 
-        let tracked = changes.0.iter().filter(|((table, _), _)| TRACKED_TABLES.contains(table));
-        let record = |((table, key), value): (&(Table, Bytes), &Option<Bytes>)| {
-            (*table, key.clone(), value.clone())
-        };
-        pending.records.extend(tracked.map(record));
+        for ((table, key), value) in &changes.0 {
+            if TRACKED_TABLES.contains(table) {
+                let record =
+                    ChangedRecord { table: *table, key: key.clone(), value: value.clone() };
+                pending.records.push(record);
+            }
+        }
     }
 
     pub(super) fn record_replacement(&self) {

@@ -1,11 +1,11 @@
 //! A consistent export of the state store while commits and the writer continue.
 //!
 //! Freezing captures the current overlays, which are immutable, and registers an export. Engine
-//! iterators are not snapshots. So before the writer changes an engine key that the export has not
-//! passed yet, it saves the old value in the export's undo map. A write never waits for an export:
-//! an export whose undo map exceeds its limit is abandoned and returns an error. New records in
-//! partitioned tables need no undo entry, because their record numbers distinguish them from the
-//! old records.
+//! iterators are not snapshots. Therefore, before the writer changes an engine key that the export
+//! has not passed yet, it saves the old value in the export's undo map. A write never waits for an
+//! export: an export whose undo map exceeds its limit is abandoned and returns an error. New
+//! records in partitioned tables need no undo entry, because the export recognises them by their
+//! higher record numbers and skips them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -34,9 +34,13 @@ const MAX_UNDO_BYTES: usize = 256 * 1024 * 1024;
 /// Memory overhead of an undo map entry, in addition to its key and value.
 const UNDO_OVERHEAD: usize = 128;
 
-/// An inclusive range of tables: the first and the last. A last table of `None` means all remaining
-/// tables.
-pub type TableRange = (Table, Option<Table>);
+/// An inclusive range of tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TableRange {
+    pub first: Table,
+    /// `None` includes all remaining tables.
+    pub last: Option<Table>,
+}
 
 /// The state of a running export that is shared with the writer.
 #[derive(Debug)]
@@ -77,9 +81,9 @@ impl ExportState {
 }
 
 impl Export {
-    pub(super) fn new(epoch: u64, (from, last): TableRange) -> Self {
+    pub(super) fn new(epoch: u64, TableRange { first, last }: TableRange) -> Self {
         let state = ExportState {
-            cursor: Some(Bytes::copy_from_slice(&[from.tag()])),
+            cursor: Some(Bytes::copy_from_slice(&[first.tag()])),
             undo: BTreeMap::new(),
             undo_bytes: 0,
             first_new: BTreeMap::new(),
@@ -97,15 +101,21 @@ impl Export {
         epoch: u64,
         writes: &[EngineWrite],
     ) -> Result<(), EngineError> {
+        // An overlay that was already frozen when the export began is part of the exported state,
+        // so its writes need no undo entries.
         if epoch <= self.epoch {
             return Ok(());
         }
 
         let mut state = self.state.lock();
         for (key, _) in writes {
-            let passed = state.cursor.as_ref().is_none_or(|cursor| key < cursor);
+            let is_exported = state.cursor.as_ref().is_none_or(|cursor| key < cursor);
             let is_past_end = **key >= self.end[..];
-            if passed || is_past_end || state.abandoned.is_some() || state.undo.contains_key(key) {
+            if is_exported
+                || is_past_end
+                || state.abandoned.is_some()
+                || state.undo.contains_key(key)
+            {
                 continue;
             }
 
@@ -146,21 +156,32 @@ impl Export {
         let partition = bulk_read_prefix(&cursor);
         let end = partition.and_then(|prefix| successor(&prefix));
 
-        // Callers choose key ids and user names, so one partition can have most of a table.
+        // Read a partition in bulk only if it is small enough. Callers choose key ids and user
+        // names, so a single partition can hold most of a table.
         let is_bulk = partition.is_some()
             && engine
                 .insertion_order(&cursor)?
                 .is_none_or(|order| order.next as usize <= BULK_READ_PAIRS);
         let limit = if is_bulk { BULK_READ_PAIRS } else { PAGE_PAIRS };
-        let read = engine.range(&cursor, Some(end.as_deref().unwrap_or(&self.end)), limit)?;
+        let engine_pairs =
+            engine.range(&cursor, Some(end.as_deref().unwrap_or(&self.end)), limit)?;
 
-        let (last, cursor) = match read.last().filter(|_| read.len() == limit) {
-            Some((last, _)) => (Some(last.clone()), Some([last, &[0][..]].concat().into())),
-            None => {
-                let highest = |prefix: [u8; 2]| [&prefix[..], &[u8::MAX; MAX_KEY_BYTES]].concat();
-                let cursor = end.filter(|end| **end < self.end[..]);
-                (cursor.as_ref().and(partition).map(|prefix| highest(prefix).into()), cursor)
-            }
+        // Determine the last key that this page covers, and the key at which the next page starts.
+        // A full page continues at the smallest key after its last one. A shorter page has
+        // exhausted its partition and continues at the next partition, if there is one. Otherwise
+        // it is the final page.
+        let (last, cursor) = if engine_pairs.len() == limit
+            && let Some((last, _)) = engine_pairs.last()
+        {
+            (Some(last.clone()), Some(Bytes::from([last, &[0][..]].concat())))
+        } else if let Some(prefix) = partition
+            && let Some(end) = end
+            && *end < self.end[..]
+        {
+            let highest_key = [&prefix[..], &[u8::MAX; MAX_KEY_BYTES]].concat();
+            (Some(Bytes::from(highest_key)), Some(end))
+        } else {
+            (None, None)
         };
 
         let mut state = self.state.lock();
@@ -168,13 +189,15 @@ impl Export {
             return Err(StoreError::Abandoned(reason));
         }
 
-        let mut pairs = Vec::with_capacity(read.len());
-        for (key, stored) in read {
+        let mut pairs = Vec::with_capacity(engine_pairs.len());
+        for (key, stored) in engine_pairs {
             if !state.is_new(engine, &key)? {
                 pairs.push((key, stored));
             }
         }
 
+        // The undo entries before the new cursor are applied to this page. The others are kept for
+        // later pages.
         let rest = match &cursor {
             Some(cursor) => state.undo.split_off(cursor),
             None => BTreeMap::new(),
@@ -200,8 +223,8 @@ fn with_changes<K: Ord>(
         return pairs;
     }
 
-    let unchanged = pairs.into_iter().filter(|(key, _)| !changes.contains_key(key));
-    let mut pairs: Vec<_> = unchanged.collect();
+    let mut pairs: Vec<_> =
+        pairs.into_iter().filter(|(key, _)| !changes.contains_key(key)).collect();
     pairs.extend(changes.into_iter().filter_map(|(key, value)| Some((key, value?))));
     pairs.sort_by(|(left, _), (right, _)| left.cmp(right));
     pairs
@@ -236,7 +259,7 @@ impl FrozenState {
         inner: Arc<Inner>,
         overlays: Vec<Arc<Overlay>>,
         export: Arc<Export>,
-        (from, last): TableRange,
+        TableRange { first, last }: TableRange,
     ) -> Result<Self, StoreError> {
         let mut frozen = Self {
             inner,
@@ -245,14 +268,24 @@ impl FrozenState {
             state_meta: None,
             ready: VecDeque::new(),
             last,
-            passed: Bound::Excluded((from, Bytes::new())),
+            passed: Bound::Excluded((first, Bytes::new())),
             ended: false,
         };
 
         // `Table::Meta` sorts first, so the state metadata is among the first records read.
-        while frozen.ready.iter().all(|(table, _)| *table == Table::Meta) && frozen.fill()? {}
-        let mut meta = frozen.ready.iter().take_while(|(table, _)| *table == Table::Meta);
-        if let Some((_, (_, value))) = meta.find(|(_, (key, _))| key == STATE_META_KEY) {
+        while frozen.ready.iter().all(|(table, _)| *table == Table::Meta) {
+            let has_more = frozen.read_next_page()?;
+            if !has_more {
+                break;
+            }
+        }
+
+        let meta_record = frozen
+            .ready
+            .iter()
+            .take_while(|(table, _)| *table == Table::Meta)
+            .find(|(_, (key, _))| key == STATE_META_KEY);
+        if let Some((_, (_, value))) = meta_record {
             frozen.state_meta = Some(super::decode_state_meta(value)?);
         }
         Ok(frozen)
@@ -265,7 +298,7 @@ impl FrozenState {
 
     /// Reads the export's next page from the engine, applies the overlays to it and queues its
     /// records. Returns false at the end.
-    fn fill(&mut self) -> Result<bool, StoreError> {
+    fn read_next_page(&mut self) -> Result<bool, StoreError> {
         let page = {
             let slot = self.inner.engine.read();
             let engine = Inner::opened(slot.as_deref())?;
@@ -275,20 +308,21 @@ impl FrozenState {
         let upto = page.last.as_ref().map(last_record).transpose()?;
 
         let mut records = Vec::with_capacity(page.pairs.len());
-        let mut changed = BTreeMap::new();
+        let mut page_changes = BTreeMap::new();
         for (key, stored) in page.pairs {
             records
                 .extend(unpack(key, &stored)?.map(|(table, (key, value))| ((table, key), value)));
         }
 
         for overlay in &self.overlays {
-            let within = |table: Table| self.last.is_none_or(|last| table <= last);
-            for (table, changes) in overlay.tables().iter().filter(|(table, _)| within(**table)) {
-                self.overlay_table(*table, changes, upto.as_ref(), &mut changed);
+            for (table, changes) in overlay.tables() {
+                if self.last.is_none_or(|last| *table <= last) {
+                    self.collect_overlay_changes(*table, changes, upto.as_ref(), &mut page_changes);
+                }
             }
         }
 
-        let records = with_changes(records, changed);
+        let records = with_changes(records, page_changes);
         self.ready.extend(records.into_iter().map(|((table, key), value)| (table, (key, value))));
         if let Some(upto) = upto {
             self.passed = Bound::Excluded(upto);
@@ -297,7 +331,7 @@ impl FrozenState {
     }
 
     /// Adds to `changed` the changes that lie between the last passed key and `upto`.
-    fn overlay_table(
+    fn collect_overlay_changes(
         &self,
         table: Table,
         changes: &Changes,
@@ -305,13 +339,14 @@ impl FrozenState {
         changed: &mut BTreeMap<(Table, Bytes), Option<Bytes>>,
     ) {
         let from = match &self.passed {
-            Bound::Excluded((passed, _)) if *passed > table => return,
-            Bound::Excluded((passed, key)) if *passed == table => Bound::Excluded(key.as_ref()),
+            Bound::Excluded((last_table, _)) if *last_table > table => return,
+            Bound::Excluded((last_table, key)) if *last_table == table => {
+                Bound::Excluded(key.as_ref())
+            }
             _ => Bound::Unbounded,
         };
 
-        let range = changes.range::<[u8], _>((from, Bound::Unbounded));
-        for (key, value) in range {
+        for (key, value) in changes.range::<[u8], _>((from, Bound::Unbounded)) {
             if upto.is_some_and(|(last, last_key)| (table, key) > (*last, last_key)) {
                 break;
             }
@@ -328,7 +363,7 @@ impl Iterator for FrozenState {
             if let Some(record) = self.ready.pop_front() {
                 return Some(Ok(record));
             }
-            match self.fill() {
+            match self.read_next_page() {
                 Ok(more) => self.ended = !more,
                 Err(error) => {
                     self.ended = true;
@@ -355,26 +390,30 @@ pub(super) fn unpack(
     let (table, rest) = split_key(key)?;
 
     let (single, block) = if table.is_sequential() {
-        let start = pack::sequence(&rest).filter(|start| pack::block_start(*start) == *start);
-        let start = start.ok_or_else(|| StoreError::Corrupt {
-            table,
-            problem: "a block's key is not at a block boundary".to_owned(),
-        })?;
+        let start = pack::sequence(&rest)
+            .filter(|start| pack::block_start(*start) == *start)
+            .ok_or_else(|| StoreError::Corrupt {
+                table,
+                problem: "a block's key is not at a block boundary".to_owned(),
+            })?;
         (None, pack::decode(table, start, &payload)?)
     } else {
         (Some((rest, payload)), pack::Block::new())
     };
 
-    let record =
-        |(number, value): (u64, Bytes)| (Bytes::copy_from_slice(&number.to_be_bytes()), value);
-    Ok(single.into_iter().chain(block.into_iter().map(record)).map(move |record| (table, record)))
+    let block_records = block
+        .into_iter()
+        .map(|(number, value)| (Bytes::copy_from_slice(&number.to_be_bytes()), value));
+    Ok(single.into_iter().chain(block_records).map(move |record| (table, record)))
 }
 
 /// Returns the table and key of the last record that the pair with this engine key can contain.
 fn last_record(key: &Bytes) -> Result<(Table, Bytes), StoreError> {
     let (table, rest) = split_key(key.clone())?;
-    match pack::sequence(&rest).filter(|_| table.is_sequential()) {
-        Some(start) => Ok((table, Bytes::copy_from_slice(&pack::block_end(start).to_be_bytes()))),
-        None => Ok((table, rest)),
+    if table.is_sequential()
+        && let Some(start) = pack::sequence(&rest)
+    {
+        return Ok((table, Bytes::copy_from_slice(&pack::block_end(start).to_be_bytes())));
     }
+    Ok((table, rest))
 }

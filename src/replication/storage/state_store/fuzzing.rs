@@ -14,37 +14,41 @@ use super::{frozen, partitions, record};
 pub(crate) fn reads(bytes: &[u8]) -> bool {
     let Some((kind, rest)) = bytes.split_first() else { return false };
     match kind {
-        0 => pair(rest),
-        1 => whole_batch(rest),
-        2 => partitions::layout::decode_segment(Bytes::copy_from_slice(rest)).is_some_and(|keys| {
-            let index = KeyIndex::of(keys.iter().flatten().map(AsRef::as_ref).zip(0..));
-            index.is_some_and(|index| index.candidate(b"id").is_some())
-        }),
+        0 => decode_pair(rest),
+        1 => decode_batch(rest),
+        2 => decode_key_list(rest),
         _ => SectionChecksums::decode(Bytes::copy_from_slice(rest)).is_some(),
     }
 }
 
-fn pair(bytes: &[u8]) -> bool {
+fn decode_pair(bytes: &[u8]) -> bool {
     let parts = parts(bytes);
     let [key, payload, ..] = parts.as_slice() else { return false };
     let key = Bytes::copy_from_slice(key);
-    let unmodified = frozen::unpack(key.clone(), &Bytes::copy_from_slice(payload)).is_ok();
-    let records = frozen::unpack(key.clone(), &record::add_checksum(&key, payload));
-    let records = records.map(Iterator::collect::<Vec<_>>);
+    let is_valid_as_is = frozen::unpack(key.clone(), &Bytes::copy_from_slice(payload)).is_ok();
 
-    records.is_ok_and(|records| {
-        let keys = records.iter().map(|(_, (key, _))| key);
-        assert!(keys.is_sorted_by(|a, b| a < b), "records of a block are not in order");
-        true
-    }) || unmodified
+    let stored = record::add_checksum(&key, payload);
+    let Ok(records) = frozen::unpack(key, &stored) else { return is_valid_as_is };
+    let keys: Vec<_> = records.map(|(_, (key, _))| key).collect();
+    assert!(keys.is_sorted_by(|a, b| a < b), "records of a block are not in order");
+    true
 }
 
-fn whole_batch(bytes: &[u8]) -> bool {
-    let unmodified = batch::take(&mut Bytes::copy_from_slice(bytes)).is_some();
+fn decode_batch(bytes: &[u8]) -> bool {
+    let is_valid_as_is = batch::take(&mut Bytes::copy_from_slice(bytes)).is_some();
 
+    // Replace the last 4 bytes with the correct CRC32C. The range is always within `bytes`.
     let body = bytes.get(..bytes.len().saturating_sub(4)).unwrap_or_default();
-    let fixed = [body, &crc32c::crc32c(body).to_le_bytes()].concat();
-    batch::take(&mut fixed.into()).is_some() || unmodified
+    let with_checksum = [body, &crc32c::crc32c(body).to_le_bytes()].concat();
+    batch::take(&mut with_checksum.into()).is_some() || is_valid_as_is
+}
+
+fn decode_key_list(bytes: &[u8]) -> bool {
+    let Some(keys) = partitions::layout::decode_segment(Bytes::copy_from_slice(bytes)) else {
+        return false;
+    };
+    let index = KeyIndex::of(keys.iter().flatten().map(AsRef::as_ref).zip(0..));
+    index.is_some_and(|index| index.candidate(b"id").is_some())
 }
 
 #[cfg(test)]

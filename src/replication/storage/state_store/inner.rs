@@ -76,8 +76,8 @@ pub(super) struct Control {
     pub(super) flushed: u64,
     /// The commit count up to which a waiting caller needs the commits to be flushed.
     pub(super) flush_target: u64,
-    /// True if the disk has too little space for the pending writes (I9). sled would not survive a
-    /// failed write.
+    /// True if the disk has too little space for the pending writes (I9). The writer then holds
+    /// them back, because sled does not recover from a failed write.
     pub(super) disk_full: bool,
     /// The error that has made the state store fail permanently, or `None` if it has not failed.
     pub(super) failure: Option<String>,
@@ -100,6 +100,8 @@ impl Control {
         }
     }
 
+    /// Returns the time until the writer must write the overlays, or `None` if it has nothing to
+    /// do, is paused or has failed.
     fn due_in(&self, options: &StateStoreOptions, now: Instant) -> Option<Duration> {
         if self.held || self.failure.is_some() {
             return None;
@@ -143,8 +145,8 @@ impl Inner {
                 }
             }
 
-            let written = if self.may_fit() { self.write_out() } else { Ok(()) };
-            match written {
+            let result = if self.may_fit() { self.write_out() } else { Ok(()) };
+            match result {
                 Ok(()) => {}
                 Err(StoreError::Closed) => return,
                 Err(error) => {
@@ -175,7 +177,8 @@ impl Inner {
         let mut control = self.control.lock();
         let fits = free >= (control.bytes as u64).saturating_mul(AMPLIFICATION) + SPARE_BYTES;
         if !fits {
-            self.set_disk_full(&mut control, true);
+            let disk_full = true;
+            self.set_disk_full(&mut control, disk_full);
         }
         fits
     }
@@ -208,7 +211,8 @@ impl Inner {
             match self.write_overlay(&overlay) {
                 Ok(true) => {}
                 Ok(false) => {
-                    self.set_disk_full(&mut self.control.lock(), true);
+                    let disk_full = true;
+                    self.set_disk_full(&mut self.control.lock(), disk_full);
                     return Ok(());
                 }
                 Err(error) => {
@@ -233,7 +237,8 @@ impl Inner {
         // A commit without changes leaves no overlay, but still counts as flushed.
         let mut control = self.control.lock();
         control.flushed = control.flushed.max(commits);
-        self.set_disk_full(&mut control, false);
+        let disk_full = false;
+        self.set_disk_full(&mut control, disk_full);
         self.progress.notify_all();
         Ok(())
     }
@@ -265,8 +270,9 @@ impl Inner {
     }
 
     /// Throttles the writer to leave CPU and disk to client writes, provided that no caller is
-    /// waiting for a flush and the next overlay is not full. All servers reach the same overlay at
-    /// the same moment, so without throttling every majority would be slowed down by it.
+    /// waiting for a flush and the next overlay is not full. All servers write the same overlay at
+    /// about the same moment. Without throttling they would all be slow at once, and so would every
+    /// commit, which needs a majority.
     #[allow(clippy::disallowed_methods, reason = "the sleep only throttles the work")]
     fn throttle(&self, elapsed: Duration) {
         let control = self.control.lock();
@@ -285,15 +291,16 @@ impl Inner {
     fn write_overlay(&self, overlay: &Overlay) -> Result<bool, StoreError> {
         let slot = self.engine.read();
         let engine = Self::opened(slot.as_deref())?;
-        for chunk in engine_writes(engine, overlay)?.chunks(WRITES_PER_CHUNK) {
+        let writes = engine_writes(engine, overlay)?;
+        for chunk in writes.chunks(WRITES_PER_CHUNK) {
             let exports = self.exports.lock().clone();
             for export in exports {
                 export.before_write(engine, overlay.epoch, chunk)?;
             }
 
-            let begun = Instant::now();
+            let start_time = Instant::now();
             engine.apply(chunk)?;
-            self.throttle(begun.elapsed());
+            self.throttle(start_time.elapsed());
         }
         Ok(engine.flush()?)
     }
@@ -322,6 +329,8 @@ pub(super) fn engine_writes(
         );
     }
 
+    // Compute the checksums only once per overlay. If the overlay is written again after the disk
+    // was full, the engine already contains its changes and no longer has the old values.
     if overlay.sums.get().is_none() {
         let mut sums = SectionChecksums::load(engine)?;
         for (key, new) in &writes {
@@ -353,33 +362,40 @@ pub(super) fn block_write(
     Ok((key, value))
 }
 
+/// The block of a sequential table that is being changed.
+struct OpenBlock {
+    /// The first sequence number of the block.
+    start: u64,
+    records: pack::Block,
+}
+
 fn pack_changes(
     engine: &dyn Engine,
     table: Table,
     changes: &Changes,
     writes: &mut Vec<EngineWrite>,
 ) -> Result<(), StoreError> {
-    let mut open: Option<(u64, pack::Block)> = None;
+    let mut open_block: Option<OpenBlock> = None;
     for (key, value) in changes {
         let number = sequence_number(table, key)?;
         let start = pack::block_start(number);
-        if open.as_ref().is_none_or(|(opened, _)| *opened != start) {
-            if let Some((start, block)) = open.take() {
-                writes.push(block_write(table, start, &block)?);
+        if open_block.as_ref().is_none_or(|block| block.start != start) {
+            if let Some(block) = open_block.take() {
+                writes.push(block_write(table, block.start, &block.records)?);
             }
-            open = Some((start, stored_block(engine, table, start)?));
+            open_block = Some(OpenBlock { start, records: stored_block(engine, table, start)? });
         }
 
-        if let Some((_, block)) = &mut open {
+        if let Some(block) = &mut open_block {
             match value {
-                Some(value) => block.insert(number, value.clone()),
-                None => block.remove(&number),
+                Some(value) => block.records.insert(number, value.clone()),
+                None => block.records.remove(&number),
             };
         }
     }
 
-    if let Some((start, block)) = open {
-        writes.push(block_write(table, start, &block)?);
+    if let Some(block) = open_block {
+        writes.push(block_write(table, block.start, &block.records)?);
     }
     Ok(())
 }

@@ -51,16 +51,21 @@ impl Entry {
 
     /// Returns the stored prefix of the key.
     pub(super) fn prefix(&self) -> &[u8] {
+        // The slice is never out of range, because `length` is at most `MAX_KEY_BYTES`.
         self.bytes.get(..self.length).unwrap_or_default()
     }
 }
 
 fn padded<const N: usize>(key: &[u8]) -> [u8; N] {
-    key.first_chunk().copied().unwrap_or_else(|| {
-        let mut bytes = [0; N];
-        bytes.iter_mut().zip(key).for_each(|(slot, byte)| *slot = *byte);
-        bytes
-    })
+    if let Some(bytes) = key.first_chunk() {
+        return *bytes;
+    }
+
+    let mut bytes = [0; N];
+    for (slot, byte) in bytes.iter_mut().zip(key) {
+        *slot = *byte;
+    }
+    bytes
 }
 
 /// Returns the first eight bytes of a key as an integer that sorts in key order.
@@ -69,12 +74,12 @@ fn sort_prefix(key: &[u8]) -> u64 {
 }
 
 /// Returns the length of the common prefix of two keys.
-fn common(left: &[u8], right: &[u8]) -> usize {
+fn common_prefix_length(left: &[u8], right: &[u8]) -> usize {
     left.iter().zip(right).take_while(|(left, right)| left == right).count()
 }
 
 /// Appends an entry that shares `shared` leading bytes with the previous entry.
-fn push(chunk: &mut Vec<u8>, shared: usize, suffix: &[u8], number: u32) {
+fn push_entry(chunk: &mut Vec<u8>, shared: usize, suffix: &[u8], number: u32) {
     chunk.extend([shared, suffix.len()].map(|length| u8::try_from(length).unwrap_or(u8::MAX)));
     chunk.extend_from_slice(suffix);
     encode_varint(number.into(), chunk);
@@ -89,9 +94,9 @@ struct EncodedEntry<'a> {
     number: u32,
 }
 
-/// Removes the first entry from `chunk` and returns the values that were passed to [`push`].
+/// Removes the first entry from `chunk` and returns the values that were passed to [`push_entry`].
 #[inline]
-fn pop<'a>(chunk: &mut &'a [u8]) -> Option<EncodedEntry<'a>> {
+fn pop_entry<'a>(chunk: &mut &'a [u8]) -> Option<EncodedEntry<'a>> {
     let ([shared, suffix_length], rest) = chunk.split_first_chunk()?;
     let (suffix, mut rest) = rest.split_at_checked((*suffix_length).into())?;
     let number = decode_varint(&mut rest).ok()?.try_into().ok()?;
@@ -104,12 +109,20 @@ fn encode(entries: &[Entry]) -> Box<[u8]> {
     let mut chunk = Vec::with_capacity(entries.len() * 16);
     let mut previous = &[][..];
     for entry in entries {
-        let shared = common(previous, entry.prefix());
-        push(&mut chunk, shared, entry.prefix().get(shared..).unwrap_or_default(), entry.number);
+        let shared = common_prefix_length(previous, entry.prefix());
+
+        // The slice is never out of range, because `shared` counts bytes of this prefix.
+        push_entry(
+            &mut chunk,
+            shared,
+            entry.prefix().get(shared..).unwrap_or_default(),
+            entry.number,
+        );
         previous = entry.prefix();
     }
 
-    // Copy the chunk, because an allocator need not reclaim excess capacity.
+    // Copy the chunk into an allocation of the exact size. Shrinking the vector might not free its
+    // excess capacity.
     chunk.as_slice().into()
 }
 
@@ -118,7 +131,7 @@ fn encode(entries: &[Entry]) -> Box<[u8]> {
 fn decode<'a>(mut chunk: &'a [u8], before: &[u8]) -> impl Iterator<Item = Entry> + use<'a> {
     let mut bytes = padded(before);
     std::iter::from_fn(move || {
-        let EncodedEntry { shared, suffix, number } = pop(&mut chunk)?;
+        let EncodedEntry { shared, suffix, number } = pop_entry(&mut chunk)?;
         let length = shared + suffix.len();
         bytes.get_mut(shared..length)?.copy_from_slice(suffix);
         Some(Entry { bytes, length, number })
@@ -136,18 +149,21 @@ struct ChunkPosition<'a> {
 }
 
 impl<'a> ChunkPosition<'a> {
-    /// Finds the position without reconstructing any entry. An entry that shares more bytes with
-    /// its predecessor than the key does also sorts before the key, and an entry that shares fewer
-    /// sorts after it.
+    /// Finds the position of `key` without reconstructing any entry. The search tracks how many
+    /// bytes the key shares with the previous entry (`common`). If the next entry shares more bytes
+    /// than that with the previous entry, it also sorts before the key. If it shares fewer, it
+    /// sorts after the key. Only if it shares exactly as many must its suffix be compared.
     fn of(key: &[u8], chunk: &'a [u8]) -> Self {
         let mut position = Self { after: chunk, common: 0, candidate: None };
         let mut rest = chunk;
-        while let Some(EncodedEntry { shared, suffix, number }) = pop(&mut rest)
+        while let Some(EncodedEntry { shared, suffix, number }) = pop_entry(&mut rest)
             && shared >= position.common
         {
             if shared == position.common {
+                // The slice is never out of range, because `shared` equals the number of key bytes
+                // matched so far.
                 let target = key.get(shared..).unwrap_or_default();
-                let matched = common(suffix, target);
+                let matched = common_prefix_length(suffix, target);
                 if suffix.get(matched) > target.get(matched) {
                     break;
                 }
@@ -173,16 +189,16 @@ impl KeyIndex {
 
         let mut index = Self::default();
         let mut entries = Vec::new();
-        let mut before = 0;
+        let mut common_before = 0;
         for (position, (_, key, number)) in keys.iter().enumerate() {
             let next = keys.get(position + 1).map(|(_, next, _)| next);
             if next == Some(key) {
                 return None;
             }
 
-            let after = next.map_or(0, |next| common(key, next));
-            entries.push(Entry::new(key, after.max(before), *number));
-            before = after;
+            let common_after = next.map_or(0, |next| common_prefix_length(key, next));
+            entries.push(Entry::new(key, common_after.max(common_before), *number));
+            common_before = common_after;
 
             if entries.len() == KEYS_PER_CHUNK || next.is_none() {
                 index.replace(
@@ -219,11 +235,13 @@ impl KeyIndex {
     /// Inserts a key that is not in the index and has at most [`MAX_KEY_BYTES`] bytes.
     /// `colliding_key` is the full key of its [`KeyIndex::candidate`], if it has one.
     pub(super) fn insert(&mut self, key: &[u8], number: u32, colliding_key: Option<&[u8]>) {
+        // The colliding key's stored prefix is also a prefix of the new key. Store the colliding
+        // key again, with a prefix that is long enough to tell the two keys apart.
         if let Some(colliding_key) = colliding_key
             && let Some(colliding_number) = self.candidate(key)
         {
             self.remove(key);
-            self.put(colliding_key, common(colliding_key, key), colliding_number);
+            self.put(colliding_key, common_prefix_length(colliding_key, key), colliding_number);
         }
 
         self.put(key, 0, number);
@@ -235,6 +253,8 @@ impl KeyIndex {
         let chunk_index = self.chunk_of(key);
         let remaining: Vec<_> =
             self.entries(chunk_index).filter(|entry| entry.number != number).collect();
+
+        // `chunks(usize::MAX)` yields a single chunk, or none if no entry remains.
         self.replace(chunk_index..chunk_index + 1, remaining.chunks(usize::MAX));
     }
 
@@ -243,36 +263,55 @@ impl KeyIndex {
     fn put(&mut self, key: &[u8], common_with_colliding: usize, number: u32) {
         let chunk_index = self.chunk_of(key);
         let chunk = self.chunk(chunk_index);
-        let ChunkPosition { mut after, common: before, .. } = ChunkPosition::of(key, chunk);
+        let ChunkPosition { mut after, common: common_before, .. } = ChunkPosition::of(key, chunk);
 
         let next = decode(after, key).next().or_else(|| self.entries(chunk_index + 1).next());
-        let behind = next.map_or(0, |next| common(next.prefix(), key));
-        let entry = Entry::new(key, before.max(behind).max(common_with_colliding), number);
+        let common_after = next.map_or(0, |next| common_prefix_length(next.prefix(), key));
+        let entry =
+            Entry::new(key, common_before.max(common_after).max(common_with_colliding), number);
 
         let mut encoded = Vec::with_capacity(chunk.len() + 2 * MAX_KEY_BYTES);
+
+        // The slice is never out of range, because `after` is a suffix of `chunk`.
         encoded.extend_from_slice(chunk.get(..chunk.len() - after.len()).unwrap_or_default());
         let is_first = encoded.is_empty();
-        push(&mut encoded, before, entry.prefix().get(before..).unwrap_or_default(), number);
-        if let Some(next) = pop(&mut after).and(next) {
-            push(
+
+        // The slice is never out of range, because the new prefix has at least `common_before`
+        // bytes.
+        push_entry(
+            &mut encoded,
+            common_before,
+            entry.prefix().get(common_before..).unwrap_or_default(),
+            number,
+        );
+
+        // If the next entry is in the same chunk, encode it again relative to the new entry.
+        if let Some(next) = pop_entry(&mut after).and(next) {
+            // The slice is never out of range, because `common_after` counts bytes of this prefix.
+            push_entry(
                 &mut encoded,
-                behind,
-                next.prefix().get(behind..).unwrap_or_default(),
+                common_after,
+                next.prefix().get(common_after..).unwrap_or_default(),
                 next.number,
             );
         }
         encoded.extend_from_slice(after);
 
-        match self.chunks.get_mut(chunk_index).filter(|_| encoded.len() < CHUNK_BYTES && !is_first)
+        // The chunk can be replaced in place unless it must be split, or the new entry is its first
+        // and thus changes its sort prefix.
+        let fits = encoded.len() < CHUNK_BYTES;
+        if fits
+            && !is_first
+            && let Some(chunk) = self.chunks.get_mut(chunk_index)
         {
-            Some(chunk) => *chunk = encoded.as_slice().into(),
-            None => {
-                let entries: Vec<_> = decode(&encoded, &[]).collect();
-                let parts = if encoded.len() < CHUNK_BYTES { 1 } else { 2 };
-                let old = chunk_index..self.chunks.len().min(chunk_index + 1);
-                self.replace(old, entries.chunks(entries.len().div_ceil(parts)));
-            }
+            *chunk = encoded.as_slice().into();
+            return;
         }
+
+        let entries: Vec<_> = decode(&encoded, &[]).collect();
+        let parts = if fits { 1 } else { 2 };
+        let old = chunk_index..self.chunks.len().min(chunk_index + 1);
+        self.replace(old, entries.chunks(entries.len().div_ceil(parts)));
     }
 
     fn chunk(&self, chunk_index: usize) -> &[u8] {
@@ -285,23 +324,33 @@ impl KeyIndex {
 
     /// Replaces a range of chunks with new chunks.
     fn replace(&mut self, old: std::ops::Range<usize>, new: std::slice::Chunks<'_, Entry>) {
-        let first = |chunk: &[Entry]| chunk.first().map_or(0, |entry| sort_prefix(entry.prefix()));
-        self.sort_prefixes.splice(old.clone(), new.clone().map(first));
+        // The fallback is unreachable, because `Chunks` never yields an empty slice.
+        let sort_prefixes =
+            new.clone().map(|chunk| chunk.first().map_or(0, |entry| sort_prefix(entry.prefix())));
+        self.sort_prefixes.splice(old.clone(), sort_prefixes);
         self.chunks.splice(old, new.map(encode));
     }
 
     /// Returns the index of the last chunk that starts at or before `key`, or 0 if there is none.
     fn chunk_of(&self, key: &[u8]) -> usize {
         let target = sort_prefix(key);
-        let before = self.sort_prefixes.partition_point(|first| *first < target);
+        let start = self.sort_prefixes.partition_point(|first| *first < target);
 
-        // A user name that every device reports gives thousands of chunks the same sort prefix.
-        let after = self.sort_prefixes.partition_point(|first| *first <= target);
-        let alike = self.chunks.get(before..after).unwrap_or_default();
+        // Use a binary search among the chunks with the same sort prefix too, because there can be
+        // thousands, for example if every device reports the same user name.
+        let end = self.sort_prefixes.partition_point(|first| *first <= target);
 
-        let is_begun = |mut chunk: &[u8]| pop(&mut chunk).is_some_and(|first| first.suffix <= key);
-        (before + alike.partition_point(|chunk| is_begun(chunk))).saturating_sub(1)
+        // The slice is never out of range, because there is one sort prefix for each chunk.
+        let tied_chunks = self.chunks.get(start..end).unwrap_or_default();
+
+        let offset = tied_chunks.partition_point(|chunk| starts_at_or_before(chunk, key));
+        (start + offset).saturating_sub(1)
     }
+}
+
+/// Returns true if the first entry of `chunk` does not sort after `key`.
+fn starts_at_or_before(mut chunk: &[u8], key: &[u8]) -> bool {
+    pop_entry(&mut chunk).is_some_and(|first| first.suffix <= key)
 }
 
 #[cfg(test)]

@@ -31,8 +31,9 @@ pub(super) struct Overlay {
     pub(super) epoch: u64,
     /// The number of the last commit that the overlay contains.
     pub(super) commits: u64,
-    /// The engine's section checksums after this overlay is written. They are cached because they
-    /// cannot be recomputed once the engine has the changes and a full disk has blocked its flush.
+    /// The engine's section checksums after this overlay is written. They are cached for the case
+    /// that a full disk blocks the flush and the overlay is written again: the engine then already
+    /// has the changes, so the checksums can no longer be computed from its old values.
     pub(super) sums: OnceLock<EngineWrite>,
 }
 
@@ -76,9 +77,18 @@ impl Overlay {
         table: Table,
         from: Bound<&'a [u8]>,
     ) -> impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)> {
-        let changes = self.tables.get(&table);
-        changes.into_iter().flat_map(move |map| map.range::<[u8], _>((from, Bound::Unbounded)))
+        self.tables
+            .get(&table)
+            .into_iter()
+            .flat_map(move |map| map.range::<[u8], _>((from, Bound::Unbounded)))
     }
+}
+
+/// The changes that [`Overlays::capture`] has collected.
+pub(super) struct CapturedChanges {
+    pub(super) changes: Changes,
+    /// The key beyond which more changes may exist, or `None` if all were collected.
+    pub(super) bound: Option<Bytes>,
 }
 
 /// The active overlay and the frozen overlays that are waiting to be written.
@@ -111,8 +121,10 @@ impl Overlays {
 
     /// Looks up a record in the overlays, newest first. The result is as for [`Overlay::get`].
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<Option<Bytes>> {
-        let frozen = || self.frozen.iter().rev().find_map(|overlay| overlay.get(table, key));
-        self.resident.get(table, key).or_else(|| self.active.get(table, key)).or_else(frozen)
+        self.resident
+            .get(table, key)
+            .or_else(|| self.active.get(table, key))
+            .or_else(|| self.frozen.iter().rev().find_map(|overlay| overlay.get(table, key)))
     }
 
     /// Collects the changes to records whose keys start with `prefix`, beginning at `start` and
@@ -124,23 +136,25 @@ impl Overlays {
         prefix: &[u8],
         start: &[u8],
         limit: usize,
-    ) -> (Changes, Option<Bytes>) {
+    ) -> CapturedChanges {
         let mut captured = Changes::new();
         let mut bound: Option<Bytes> = None;
 
-        let frozen = self.frozen.iter().map(Arc::as_ref);
-        for overlay in frozen.chain([&self.active]) {
+        // Go from the oldest overlay to the newest, so that a newer change replaces an older one.
+        // An overlay that reaches `limit` may have more changes, so the bound is the smallest key
+        // at which any overlay was cut off.
+        for overlay in self.frozen.iter().map(Arc::as_ref).chain([&self.active]) {
             let changes = overlay.changes(table, Bound::Included(start));
-            let mut taken = 0;
+            let mut count = 0;
             for (key, value) in changes.take_while(|(key, _)| key.starts_with(prefix)).take(limit) {
-                taken += 1;
+                count += 1;
                 captured.insert(key.clone(), value.clone());
-                if taken == limit && bound.as_ref().is_none_or(|bound| key < bound) {
+                if count == limit && bound.as_ref().is_none_or(|bound| key < bound) {
                     bound = Some(key.clone());
                 }
             }
         }
-        (captured, bound)
+        CapturedChanges { changes: captured, bound }
     }
 }
 
@@ -179,7 +193,8 @@ mod tests {
 
         overlays.active.merge(set(Table::Keys, "a", None));
         assert_eq!(overlays.get(Table::Keys, b"a"), Some(None));
-        let (captured, bound) = overlays.capture(Table::Keys, b"", b"", 5);
+        let CapturedChanges { changes: captured, bound } =
+            overlays.capture(Table::Keys, b"", b"", 5);
         assert_eq!((captured.len(), captured["a".as_bytes()].clone(), bound), (1, None, None));
     }
 }

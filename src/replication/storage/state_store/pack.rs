@@ -57,6 +57,7 @@ pub(super) fn block_key(table: Table, sequence: u64) -> Bytes {
 
 /// Encodes a block of adjacent records as the payload of one engine value.
 pub(super) fn encode(block: &Block) -> Result<Bytes, StoreError> {
+    // Each value is preceded by 5 bytes: its offset and its length.
     let length = block.values().map(|value| value.len() + 5).sum();
     let mut bytes = BytesMut::with_capacity(length);
     for (sequence, value) in block {
@@ -73,7 +74,7 @@ pub(super) fn encode(block: &Block) -> Result<Bytes, StoreError> {
 pub(super) fn decode(table: Table, start: u64, payload: &Bytes) -> Result<Block, StoreError> {
     let mut block = Block::new();
     for record in records(table, payload) {
-        let (offset, value) = record?;
+        let PackedRecord { offset, value } = record?;
         block.insert(start + offset, payload.slice_ref(value));
     }
     Ok(block)
@@ -87,12 +88,19 @@ pub(super) fn find(
     payload: &Bytes,
 ) -> Result<Option<Bytes>, StoreError> {
     for record in records(table, payload) {
-        let (record_offset, value) = record?;
-        if record_offset == offset {
-            return Ok(Some(payload.slice_ref(value)));
+        let record = record?;
+        if record.offset == offset {
+            return Ok(Some(payload.slice_ref(record.value)));
         }
     }
     Ok(None)
+}
+
+/// A record in a block's payload.
+struct PackedRecord<'a> {
+    /// The record's sequence number, relative to the first one of the block.
+    offset: u64,
+    value: &'a [u8],
 }
 
 /// Iterates over the offsets and values of the records in a block's payload, in ascending order.
@@ -100,25 +108,24 @@ pub(super) fn find(
 fn records(
     table: Table,
     mut payload: &[u8],
-) -> impl Iterator<Item = Result<(u64, &[u8]), StoreError>> {
+) -> impl Iterator<Item = Result<PackedRecord<'_>, StoreError>> {
     let mut min_offset = 0;
     std::iter::from_fn(move || {
+        // `take` empties `payload`, and only a valid record restores the rest. The iterator
+        // therefore ends after an error.
         let (offset, rest) = std::mem::take(&mut payload).split_first()?;
         let offset = u64::from(*offset);
-        let split =
-            rest.split_first_chunk().filter(|_| (min_offset..BLOCK_RECORDS).contains(&offset));
-        let split = split
-            .and_then(|(length, rest)| rest.split_at_checked(u32::from_le_bytes(*length) as usize));
-        let Some((value, rest)) = split else {
-            return Some(Err(StoreError::Corrupt {
-                table,
-                problem: "its block can't be decoded".to_owned(),
-            }));
-        };
 
-        min_offset = offset + 1;
-        payload = rest;
-        Some(Ok((offset, value)))
+        if (min_offset..BLOCK_RECORDS).contains(&offset)
+            && let Some((length, rest)) = rest.split_first_chunk()
+            && let Some((value, rest)) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+        {
+            min_offset = offset + 1;
+            payload = rest;
+            return Some(Ok(PackedRecord { offset, value }));
+        }
+
+        Some(Err(StoreError::Corrupt { table, problem: "its block can't be decoded".to_owned() }))
     })
 }
 

@@ -1,12 +1,12 @@
 //! Partitioned tables: records whose keys are random ids are stored in the engine in insertion
 //! order.
 //!
-//! If they were stored by key, each record would need its own pointer in a different index page,
+//! If the records were stored by key, each would need its own pointer in a different index page,
 //! which would have to be read and eventually rewritten. Checking that an id is new would cost a
-//! read as well. Such a table is therefore split into 256 partitions, one for each first byte of a
-//! key. A new record gets the next number in its partition, and an in-memory key index maps each
-//! key to its number (docs/decisions, "New records are appended"). A scan in key order stays in one
-//! partition for a long time, which suits the caches.
+//! read as well. A table with random keys is therefore split into 256 partitions, one for each
+//! first byte of a key. A new record gets the next number in its partition, and an in-memory key
+//! index maps each key to its number (docs/decisions, "New records are appended"). A scan in key
+//! order stays in one partition for a long time, which suits the caches.
 
 pub(super) mod layout;
 
@@ -23,8 +23,8 @@ use super::pack;
 use super::record::engine_key;
 use layout::{KEYS_PER_SEGMENT, KeyListSegment, PARTITIONED_TABLES, PartitionId};
 
-/// The limit of a range read from which a partition's blocks are read in one pass. It covers a
-/// whole partition of a table with eight million records.
+/// A range read whose limit is at least this large reads all blocks of a partition in one pass.
+/// This many pairs cover a whole partition of a table with eight million records.
 pub(super) const BULK_READ_PAIRS: usize = 32 * 1024;
 
 /// Returns the prefix of the engine keys in the partition of `key`, if a read of that whole
@@ -56,6 +56,19 @@ struct Partition {
     sum: u32,
 }
 
+/// A key in a partition, with the number of its record.
+struct NumberedKey {
+    key: Bytes,
+    number: u32,
+}
+
+/// A change to one record of a partition's block.
+struct RecordChange {
+    number: u32,
+    /// The packed record, or `None` if it is deleted.
+    record: Option<Bytes>,
+}
+
 impl<E: Engine> PartitionedEngine<E> {
     pub(super) fn new(engine: E) -> Self {
         Self { engine, partitions: PartitionId::all().map(|_| OnceLock::new()).collect() }
@@ -73,11 +86,13 @@ impl<E: Engine> PartitionedEngine<E> {
         let mut keys = KeyListSegment::new();
         let mut segments = 0;
         for (_, stored) in self.engine.range(&from, Some(&end), usize::MAX)? {
-            // A segment's checksum matches only under the engine key of the expected segment
-            // number.
+            // A segment's checksum covers its engine key. Verifying it with the expected segment
+            // number therefore also detects a missing segment.
             keys.extend(id.segment(segments, &stored)?);
             segments += 1;
         }
+
+        // The newest keys are in no segment yet, so read them from their records.
         keys.extend(self.keys_from(id, segments, u32::MAX)?);
 
         let next = u32::try_from(keys.len()).map_err(|_| id.damaged("its key list is too long"))?;
@@ -105,6 +120,8 @@ impl<E: Engine> PartitionedEngine<E> {
             for (offset, record) in id.records(Some(stored))? {
                 let number =
                     u64::from(block.saturating_sub(first)) * u64::from(id.block_records) + offset;
+
+                // Mark the numbers of deleted records, which leave gaps, with `None`.
                 keys.resize(usize::try_from(number).unwrap_or_default(), None);
                 keys.push(Some(id.unpack(&record)?.0));
             }
@@ -145,18 +162,27 @@ impl<E: Engine> PartitionedEngine<E> {
             return successor(&id.prefix);
         }
 
-        let tags = PARTITIONED_TABLES.iter().map(|layout| [layout.table.tag()]);
-        tags.filter(|tag| tag[..] > *from).min().map(|tag| Bytes::copy_from_slice(&tag))
+        PARTITIONED_TABLES
+            .iter()
+            .map(|layout| [layout.table.tag()])
+            .filter(|tag| tag[..] > *from)
+            .min()
+            .map(|tag| Bytes::copy_from_slice(&tag))
     }
 
     /// Returns the key and value of the record with this number, if the engine has it.
-    fn stored(&self, id: PartitionId, number: u32) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+    fn read_record(
+        &self,
+        id: PartitionId,
+        number: u32,
+    ) -> Result<Option<(Bytes, Bytes)>, EngineError> {
         let block = self.engine.get(&id.key(number / id.block_records))?.unwrap_or_default();
         id.find(number, &block)
     }
 
-    /// Returns all blocks of a partition by number, unless there are more blocks than the `records`
-    /// that the caller needs. In key order, each block is needed once for every record in it.
+    /// Reads all blocks of a partition, indexed by block number. A scan in key order would
+    /// otherwise read each block once for every record in it. Returns no blocks if the partition
+    /// has more blocks than `records`, the number of records that the caller needs.
     fn all_blocks(&self, id: PartitionId, records: usize) -> Result<Vec<Bytes>, EngineError> {
         let count = self.partition(id)?.read().next.div_ceil(id.block_records);
         if count == 0 || count as usize > records {
@@ -168,16 +194,18 @@ impl<E: Engine> PartitionedEngine<E> {
             self.engine.range(&id.key(0), Some(&id.key(count)), usize::MAX)?
         {
             let number = block_key.last_chunk().map_or(count, |number| u32::from_be_bytes(*number));
-            let block = blocks.get_mut(number as usize);
-            *block.ok_or_else(|| id.damaged("a block has an invalid number"))? = stored;
+            let block = blocks
+                .get_mut(number as usize)
+                .ok_or_else(|| id.damaged("a block has an invalid number"))?;
+            *block = stored;
         }
         Ok(blocks)
     }
 
-    /// Like [`Self::stored`], for an entry that was in the key index a moment ago. No lock is held
-    /// during the read, because the engine may have to wait for the disk. `blocks` is empty, or the
-    /// result of a call of [`Self::all_blocks`] since that moment.
-    fn record(
+    /// Like [`Self::read_record`], for an entry that the caller has just taken from the key index.
+    /// No lock is held during the read, because the engine may have to wait for the disk. `blocks`
+    /// is either empty, or was returned by [`Self::all_blocks`] after the entry was taken.
+    fn read_indexed_record(
         &self,
         id: PartitionId,
         entry: &Entry,
@@ -187,27 +215,32 @@ impl<E: Engine> PartitionedEngine<E> {
         let number = entry.number;
         let record = match blocks.get((number / id.block_records) as usize) {
             Some(block) => id.find(number, block)?,
-            None => self.stored(id, number)?,
+            None => self.read_record(id, number)?,
         };
         let record = record.filter(|(key, _)| key.starts_with(prefix));
 
-        let is_listed = |partition: &Partition| {
-            partition.index.entries_from(prefix).take(2).any(|listed| listed.number == number)
-        };
-        if record.is_none() && is_listed(&self.partition(id)?.read()) {
-            return Err(id.damaged("a record is missing"));
+        // The record may have been deleted since the entry was taken. It is missing because of
+        // damage only if the key index still lists it.
+        if record.is_none() {
+            let partition = self.partition(id)?.read();
+            let is_listed =
+                partition.index.entries_from(prefix).take(2).any(|listed| listed.number == number);
+            if is_listed {
+                return Err(id.damaged("a record is missing"));
+            }
         }
         Ok(record)
     }
 
     /// Returns the number and the full key of the key index's candidate for `key`.
-    fn candidate(&self, id: PartitionId, key: &[u8]) -> Result<Option<(u32, Bytes)>, EngineError> {
+    fn candidate(&self, id: PartitionId, key: &[u8]) -> Result<Option<NumberedKey>, EngineError> {
         let Some(number) = self.partition(id)?.read().index.candidate(key) else {
             return Ok(None);
         };
 
-        let stored = self.stored(id, number)?;
-        Ok(Some((number, stored.ok_or_else(|| id.damaged("a record is missing"))?.0)))
+        let (full_key, _) =
+            self.read_record(id, number)?.ok_or_else(|| id.damaged("a record is missing"))?;
+        Ok(Some(NumberedKey { key: full_key, number }))
     }
 
     /// Appends the pairs of one partition to `pairs`, starting at a key, until it has `limit`
@@ -227,22 +260,27 @@ impl<E: Engine> PartitionedEngine<E> {
         while pairs.len() < limit {
             // Take one extra entry, because the first may sort before `from`.
             let batch_size = (limit - pairs.len()).saturating_add(1);
-            let entries: Vec<_> = {
-                let partition = self.partition(id)?.read();
-                let entries = partition.index.entries_from(&from).take(batch_size);
-                entries.take_while(|entry| is_before_end(entry.prefix())).collect()
-            };
+            let entries: Vec<_> = self
+                .partition(id)?
+                .read()
+                .index
+                .entries_from(&from)
+                .take(batch_size)
+                .take_while(|entry| is_before_end(entry.prefix()))
+                .collect();
 
             let is_bulk = limit >= BULK_READ_PAIRS;
             let blocks = if is_bulk { self.all_blocks(id, entries.len())? } else { Vec::new() };
             for entry in &entries {
                 if pairs.len() < limit
-                    && let Some((key, value)) = self.record(id, entry, &blocks)?
+                    && let Some((key, value)) = self.read_indexed_record(id, entry, &blocks)?
                     && *key >= *from
                 {
                     key[..].clone_into(&mut from);
                     from.push(0);
-                    pairs.extend(is_before_end(&key).then(|| (engine_key(id.table, &key), value)));
+                    if is_before_end(&key) {
+                        pairs.push((engine_key(id.table, &key), value));
+                    }
                 }
             }
 
@@ -253,26 +291,29 @@ impl<E: Engine> PartitionedEngine<E> {
         Ok(())
     }
 
-    /// Applies writes with distinct keys to one partition. A reader finds a key in the key index
-    /// only while its record is in the engine.
+    /// Applies writes with distinct keys to one partition. A key is removed from the key index
+    /// before its record is deleted, and is added after its record is written. A reader therefore
+    /// finds a key in the index only while its record is in the engine.
     fn write(&self, id: PartitionId, writes: &[EngineWrite]) -> Result<(), EngineError> {
         let partition = self.partition(id)?;
         let first_new = partition.read().next;
         let mut sum = partition.read().sum;
         let mut next = first_new;
-        let mut new = Vec::new();
+        let mut new_keys = Vec::new();
         let mut segments = BTreeSet::new();
-        let mut blocks: BTreeMap<u32, Vec<(u32, Option<Bytes>)>> = BTreeMap::new();
-        let unfit = || EngineError("a record does not fit its partition".to_owned());
+        let mut blocks: BTreeMap<u32, Vec<RecordChange>> = BTreeMap::new();
+        let does_not_fit_error = || EngineError("a record does not fit its partition".to_owned());
 
         for (key, value) in writes {
             let key = key.slice(1..);
-            let length = u8::try_from(key.len()).ok().filter(|_| key.len() <= id.max_key_bytes);
-            let length = length.ok_or_else(unfit)?;
+            if key.len() > id.max_key_bytes {
+                return Err(does_not_fit_error());
+            }
+            let length = u8::try_from(key.len()).map_err(|_| does_not_fit_error())?;
 
-            let known = self.candidate(id, &key)?.filter(|(_, full_key)| *full_key == key);
-            let number = known.as_ref().map_or(next, |(number, _)| *number);
-            match (&known, value) {
+            let existing_key = self.candidate(id, &key)?.filter(|candidate| candidate.key == key);
+            let number = existing_key.as_ref().map_or(next, |existing_key| existing_key.number);
+            match (&existing_key, value) {
                 (Some(_), Some(_)) => {}
                 (Some(_), None) => {
                     partition.write().index.remove(&key);
@@ -280,38 +321,46 @@ impl<E: Engine> PartitionedEngine<E> {
                     segments.insert(number / KEYS_PER_SEGMENT);
                 }
                 (None, Some(_)) => {
-                    next = next.checked_add(1).ok_or_else(unfit)?;
+                    next = next.checked_add(1).ok_or_else(does_not_fit_error)?;
                     sum = sum.wrapping_add(id.sum_of(&key));
-                    new.push((key.clone(), number));
+                    new_keys.push(NumberedKey { key: key.clone(), number });
                 }
                 (None, None) => continue,
             }
 
             let record = value.as_ref().map(|value| [&[length], &key[..], value].concat().into());
-            blocks.entry(number / id.block_records).or_default().push((number, record));
+            blocks
+                .entry(number / id.block_records)
+                .or_default()
+                .push(RecordChange { number, record });
         }
 
         for (block, changes) in blocks {
             let block_key = Bytes::copy_from_slice(&id.key(block));
+
+            // Read the old block only if it can contain records other than the changed ones.
             let has_others = id.block_records > 1 && block * id.block_records < first_new;
-            let mut records =
-                id.records(if has_others { self.engine.get(&block_key)? } else { None })?;
-            for (number, record) in changes {
+            let old_block = if has_others { self.engine.get(&block_key)? } else { None };
+            let mut records = id.records(old_block)?;
+            for RecordChange { number, record } in changes {
                 match record {
                     Some(record) => records.insert((number % id.block_records).into(), record),
                     None => records.remove(&(number % id.block_records).into()),
                 };
             }
 
-            let stored = pack::encode(&records).map_err(|_| unfit())?;
-            self.engine.apply(&[(block_key, Some(stored).filter(|stored| !stored.is_empty()))])?;
+            let stored = pack::encode(&records).map_err(|_| does_not_fit_error())?;
+            let value = (!stored.is_empty()).then_some(stored);
+            self.engine.apply(&[(block_key, value)])?;
         }
 
+        // Write the key list segments that lost a key, and those that the new keys have completed.
+        // The incomplete last segment is not stored.
         segments.extend(partition.read().segments..next / KEYS_PER_SEGMENT);
-        segments
-            .range(..next / KEYS_PER_SEGMENT)
-            .try_for_each(|segment| self.write_list_segment(id, *segment, &new))?;
-        self.add_to_index(id, &new)?;
+        for segment in segments.range(..next / KEYS_PER_SEGMENT) {
+            self.write_list_segment(id, *segment, &new_keys)?;
+        }
+        self.add_to_index(id, &new_keys)?;
 
         let mut partition = partition.write();
         partition.next = next;
@@ -321,35 +370,40 @@ impl<E: Engine> PartitionedEngine<E> {
     }
 
     /// Adds the keys and numbers of new records to a partition's key index.
-    fn add_to_index(&self, id: PartitionId, new: &[(Bytes, u32)]) -> Result<(), EngineError> {
+    fn add_to_index(&self, id: PartitionId, new_keys: &[NumberedKey]) -> Result<(), EngineError> {
         let partition = self.partition(id)?;
-        if matches!(new.first(), Some((_, 0))) {
-            let index = KeyIndex::of(new.iter().map(|(key, number)| (&key[..], *number)));
-            partition.write().index = index.ok_or_else(|| id.damaged("a key occurs twice"))?;
+
+        // If the partition was empty, build its index in one step.
+        if new_keys.first().is_some_and(|first| first.number == 0) {
+            let index = KeyIndex::of(new_keys.iter().map(|new| (&new.key[..], new.number)))
+                .ok_or_else(|| id.damaged("a key occurs twice"))?;
+            partition.write().index = index;
             return Ok(());
         }
 
-        for (key, number) in new {
-            let colliding_key = self.candidate(id, key)?.map(|(_, full_key)| full_key);
+        for NumberedKey { key, number } in new_keys {
+            let colliding_key = self.candidate(id, key)?.map(|candidate| candidate.key);
             partition.write().index.insert(key, *number, colliding_key.as_deref());
         }
         Ok(())
     }
 
     /// Stores one complete segment of a partition's key list. The keys are read from the records,
-    /// unless all of them are among the `new` ones.
+    /// unless all of them are among `new_keys`.
     fn write_list_segment(
         &self,
         id: PartitionId,
         segment: u32,
-        new: &[(Bytes, u32)],
+        new_keys: &[NumberedKey],
     ) -> Result<(), EngineError> {
         let first = segment * KEYS_PER_SEGMENT;
-        let mut keys = match new.binary_search_by_key(&first, |(_, number)| *number) {
-            Ok(index) => {
-                let in_segment = new.iter().skip(index).take(KEYS_PER_SEGMENT as usize);
-                in_segment.map(|(key, _)| Some(key.clone())).collect()
-            }
+        let mut keys = match new_keys.binary_search_by_key(&first, |new| new.number) {
+            Ok(index) => new_keys
+                .iter()
+                .skip(index)
+                .take(KEYS_PER_SEGMENT as usize)
+                .map(|new| Some(new.key.clone()))
+                .collect(),
             Err(_) => self.keys_from(id, segment, first + KEYS_PER_SEGMENT)?,
         };
 
@@ -362,7 +416,7 @@ impl<E: Engine> Engine for PartitionedEngine<E> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let Some((id, key)) = PartitionId::of(key) else { return self.engine.get(key) };
         let Some(entry) = self.partition(id)?.read().index.entry(key) else { return Ok(None) };
-        let record = self.record(id, &entry, &[])?;
+        let record = self.read_indexed_record(id, &entry, &[])?;
         Ok(record.filter(|(full_key, _)| full_key == key).map(|(_, value)| value))
     }
 
@@ -382,7 +436,9 @@ impl<E: Engine> Engine for PartitionedEngine<E> {
                 let upto = [end, next.as_deref()].into_iter().flatten().min();
                 pairs.extend(self.engine.range(&from, upto, limit - pairs.len())?);
             }
-            next = next.filter(|_| pairs.len() < limit);
+            if pairs.len() >= limit {
+                break;
+            }
         }
         Ok(pairs)
     }
@@ -407,7 +463,8 @@ impl<E: Engine> Engine for PartitionedEngine<E> {
     }
 
     fn key_checksum(&self, key: &[u8]) -> Result<Option<u32>, EngineError> {
-        PartitionId::of(key).map(|(id, _)| Ok(self.partition(id)?.read().sum)).transpose()
+        let Some((id, _)) = PartitionId::of(key) else { return Ok(None) };
+        Ok(Some(self.partition(id)?.read().sum))
     }
 
     fn insertion_order(&self, key: &[u8]) -> Result<Option<InsertionOrder>, EngineError> {
@@ -417,11 +474,7 @@ impl<E: Engine> Engine for PartitionedEngine<E> {
     }
 
     fn apply(&self, writes: &[EngineWrite]) -> Result<(), EngineError> {
-        let together = |(key, _): &EngineWrite, (next, _): &EngineWrite| {
-            key.get(..2) == next.get(..2) && key < next && key.len() > 1
-        };
-
-        for writes in writes.chunk_by(together) {
+        for writes in writes.chunk_by(are_in_one_run) {
             match writes.first().and_then(|(key, _)| PartitionId::of(key)) {
                 Some((id, _)) => self.write(id, writes)?,
                 None => self.engine.apply(writes)?,
@@ -437,6 +490,11 @@ impl<E: Engine> Engine for PartitionedEngine<E> {
     fn close(self: Box<Self>) -> Result<(), EngineError> {
         Box::new(self.engine).close()
     }
+}
+
+/// Returns true if two writes have ascending keys that start with the same two bytes.
+fn are_in_one_run((key, _): &EngineWrite, (next, _): &EngineWrite) -> bool {
+    key.get(..2) == next.get(..2) && key < next && key.len() > 1
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! The read path: the active overlay, then the frozen overlays, then the engine.
 //!
-//! The engine is read without holding the lock on the overlays. This is correct for a scan as long
-//! as no overlay is frozen during it, because the writer then changes only records that the
-//! captured overlays shadow. Otherwise the scan restarts. Each restart takes a whole overlay's
-//! worth of commits to trigger.
+//! The engine is read without holding the lock on the overlays. A scan is still correct as long as
+//! no overlay is frozen during it, because the writer then changes only records that the captured
+//! overlays shadow. If an overlay is frozen, the scan restarts. Restarts are rare, because each one
+//! needs a whole overlay's worth of commits.
 
 use std::collections::VecDeque;
 
@@ -30,8 +30,8 @@ impl Inner {
         }
 
         for table in RESIDENT_TABLES {
-            let records = self.scan(table, &[], &[], usize::MAX)?.into_iter();
-            self.overlays.write().resident.0.insert(table, records.collect());
+            let records = self.scan(table, &[], &[], usize::MAX)?.into_iter().collect();
+            self.overlays.write().resident.0.insert(table, records);
         }
         Ok(())
     }
@@ -73,30 +73,35 @@ impl Inner {
             return Ok(Vec::new());
         }
 
+        // Capture more changes than `limit`, because deletions yield no records.
         let mut max_changes = limit.saturating_add(64);
         loop {
-            let ((captured, bound), epoch) = {
-                let overlays = self.overlays.read();
-                if let Some(records) = overlays.resident.scan(table, prefix, start, limit) {
-                    return Ok(records);
-                }
-                (overlays.capture(table, prefix, start, max_changes), overlays.epoch)
-            };
+            let overlays = self.overlays.read();
+            if let Some(records) = overlays.resident.scan(table, prefix, start, limit) {
+                return Ok(records);
+            }
+            let captured = overlays.capture(table, prefix, start, max_changes);
+            let epoch = overlays.epoch;
+            drop(overlays);
 
             let request = ScanRequest { table, prefix, start, limit };
-            let (records, exhausted) = {
+            let merged = {
                 let slot = self.engine.read();
-                request.merge(Self::opened(slot.as_deref())?, captured, bound.as_ref())?
+                let engine = Self::opened(slot.as_deref())?;
+                request.merge(engine, captured.changes, captured.bound.as_ref())?
             };
 
+            // An overlay was frozen during the scan, so the engine may contain changes that were
+            // not captured.
             if self.overlays.read().epoch != epoch {
                 continue;
             }
-            if !exhausted {
-                return Ok(records);
+            if merged.is_complete {
+                return Ok(merged.records);
             }
 
-            // Too many of the changes were deletions, so capture more changes.
+            // The captured changes ran out before `limit` records were found, because too many were
+            // deletions. Scan again with more changes.
             max_changes = max_changes.saturating_mul(4);
         }
     }
@@ -110,50 +115,58 @@ struct ScanRequest<'a> {
     limit: usize,
 }
 
+/// The result of [`ScanRequest::merge`].
+struct MergedRecords {
+    records: Vec<Record>,
+    /// False if records may be missing because too few changes were captured.
+    is_complete: bool,
+}
+
 impl ScanRequest<'_> {
-    /// Merges the captured changes over the engine's records. The returned flag is true if the
-    /// result is incomplete because the changes are known only up to `bound`.
+    /// Merges the captured changes, which are known only up to `bound`, over the engine's records.
     fn merge(
         &self,
         engine: &dyn Engine,
         captured: Changes,
         bound: Option<&Bytes>,
-    ) -> Result<(Vec<Record>, bool), StoreError> {
+    ) -> Result<MergedRecords, StoreError> {
         let mut records = Vec::new();
-        let mut stored = Cursor::new(engine, self);
-        let mut ahead = stored.next()?;
+        let mut cursor = Cursor::new(engine, self);
+        let mut next_stored = cursor.next()?;
         let mut captured = captured.into_iter().peekable();
 
         while records.len() < self.limit {
-            let change_first = match (captured.peek(), &ahead) {
-                (None, None) => return Ok((records, bound.is_some())),
-                (Some((changed, _)), Some((key, _))) => changed <= key,
-                (changed, _) => changed.is_some(),
+            let change_first = match (captured.peek(), &next_stored) {
+                (None, None) => return Ok(MergedRecords { records, is_complete: bound.is_none() }),
+                (Some((change_key, _)), Some((key, _))) => change_key <= key,
+                (change_key, _) => change_key.is_some(),
             };
 
             let key = if change_first {
                 captured.peek().map(|(key, _)| key.clone())
             } else {
-                ahead.as_ref().map(|(key, _)| key.clone())
+                next_stored.as_ref().map(|(key, _)| key.clone())
             };
             if bound.zip(key.as_ref()).is_some_and(|(bound, key)| key > bound) {
-                return Ok((records, true));
+                return Ok(MergedRecords { records, is_complete: false });
             }
 
             if !change_first {
-                records.extend(ahead.take());
-                ahead = stored.next()?;
+                records.extend(next_stored.take());
+                next_stored = cursor.next()?;
                 continue;
             }
 
             if let Some((key, value)) = captured.next() {
-                if ahead.as_ref().is_some_and(|(hidden, _)| *hidden == key) {
-                    ahead = stored.next()?;
+                if next_stored.as_ref().is_some_and(|(stored_key, _)| *stored_key == key) {
+                    next_stored = cursor.next()?;
                 }
-                records.extend(value.map(|value| (key, value)));
+                if let Some(value) = value {
+                    records.push((key, value));
+                }
             }
         }
-        Ok((records, false))
+        Ok(MergedRecords { records, is_complete: true })
     }
 }
 
@@ -180,6 +193,9 @@ impl<'a> Cursor<'a> {
             Some(engine_key(table, start))
         };
 
+        // Size the first page so that it usually suffices. A scan of a sequential table can start
+        // and end within a block, which needs up to two more blocks. In other tables, a few stored
+        // records may have been deleted in the overlays.
         let first_page = if table.is_sequential() {
             usize::try_from(request.limit as u64 / pack::BLOCK_RECORDS + 2)
                 .unwrap_or(MAX_PAGE_PAIRS)
@@ -187,10 +203,11 @@ impl<'a> Cursor<'a> {
             request.limit.saturating_add(8)
         };
 
-        // A block is keyed by its first record, which may sort before a prefix that later records
-        // of the block match.
-        let end = if table.is_sequential() { &[] } else { request.prefix };
-        let end = successor(&engine_key(table, end));
+        // In a sequential table, scan to the end of the table instead of the end of the prefix. A
+        // block is stored under its first record's key, which need not match the prefix even if
+        // later records of the block do.
+        let prefix = if table.is_sequential() { &[] } else { request.prefix };
+        let end = successor(&engine_key(table, prefix));
 
         Self {
             engine,
@@ -217,13 +234,13 @@ impl<'a> Cursor<'a> {
                     break;
                 }
                 let records = unpack(key, &stored)?;
-                self.take(records);
+                self.enqueue(records);
             }
         }
         Ok(self.ready.pop_front())
     }
 
-    fn take(&mut self, records: impl Iterator<Item = TableRecord>) {
+    fn enqueue(&mut self, records: impl Iterator<Item = TableRecord>) {
         for (_, (key, value)) in records {
             if *key < *self.request.start {
                 continue;

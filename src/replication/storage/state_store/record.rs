@@ -46,17 +46,20 @@ pub(super) fn add_checksum(engine_key: &[u8], payload: &[u8]) -> Bytes {
 /// Verifies a stored value and returns its payload.
 pub(super) fn verify_checksum(engine_key: &Bytes, stored: &Bytes) -> Result<Bytes, StoreError> {
     let table = table_of(engine_key)?;
-    let damaged =
-        || StoreError::Corrupt { table, problem: "its checksum does not match".to_owned() };
-    payload(engine_key, stored).ok_or_else(damaged)
+    payload(engine_key, stored).ok_or_else(|| StoreError::Corrupt {
+        table,
+        problem: "its checksum does not match".to_owned(),
+    })
 }
 
 /// Like [`verify_checksum`], but for any engine key, including keys outside the tables. Returns
 /// `None` if the value is damaged.
 pub(super) fn payload(engine_key: &[u8], stored: &Bytes) -> Option<Bytes> {
     let (sum, payload) = stored.split_first_chunk::<CHECKSUM_BYTES>()?;
-    (u32::from_le_bytes(*sum) == checksum(engine_key, payload))
-        .then(|| stored.slice(CHECKSUM_BYTES..))
+    if u32::from_le_bytes(*sum) != checksum(engine_key, payload) {
+        return None;
+    }
+    Some(stored.slice(CHECKSUM_BYTES..))
 }
 
 fn checksum(engine_key: &[u8], payload: &[u8]) -> u32 {

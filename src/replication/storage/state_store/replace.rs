@@ -19,8 +19,9 @@ use super::values::ValueLog;
 use super::{STATE_META_KEY, StateStore, StateStoreError, TableRecord, decode_state_meta, pack};
 use crate::storage::pipeline;
 
-/// Memory in bytes from which a batch for the new engine ends with its section. A partition that is
-/// written at once gets its key index in one step.
+/// Once a batch for the new engine uses this many bytes of memory, it ends at the next section
+/// boundary. Ending there is faster, because a partition that is written at once gets its key index
+/// in one step.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// Memory in bytes at which a batch ends within a section.
 const MAX_BATCH_BYTES: usize = 4 * BATCH_BYTES;
@@ -52,7 +53,9 @@ impl StateStore {
         &self,
         records: impl Iterator<Item = Result<TableRecord, E>>,
     ) -> Result<(), E> {
-        Ok(self.switch_to(self.stage(records)?)?)
+        let staged = self.stage(records)?;
+        self.switch_to(staged)?;
+        Ok(())
     }
 
     /// Builds a new state next to the current one, which stays in use. `records` must be in
@@ -70,16 +73,21 @@ impl StateStore {
             None => None,
         };
         let engine: Box<dyn Engine> = match &new_dir {
-            Some(store_dir) => Box::new(PartitionedEngine::new(
-                ValueLog::open(&store_dir.engine_dir(), self.inner.options.cache_bytes)
-                    .map_err(StateStoreError::from)?,
-            )),
+            Some(store_dir) => {
+                let values =
+                    ValueLog::open(&store_dir.engine_dir(), self.inner.options.cache_bytes)
+                        .map_err(StateStoreError::from)?;
+                Box::new(PartitionedEngine::new(values))
+            }
             None => Box::new(MemoryEngine::default()),
         };
 
-        let loaded = load(engine.as_ref(), records);
+        // Create the staged state before checking the result, so that after a failure its `Drop`
+        // deletes the files.
+        let load_result = load(engine.as_ref(), records);
         let staged = StagedState(Some(StagedEngine { engine, store_dir: new_dir }));
-        loaded.map(|()| staged)
+        load_result?;
+        Ok(staged)
     }
 
     /// Replaces all records with a state that this store has staged. Commits and flushes must not
@@ -93,8 +101,10 @@ impl StateStore {
             store_dir.publish()?;
         }
 
-        let old = {
+        let old_engine = {
             let mut overlays = self.inner.overlays.write();
+
+            // A new epoch makes running scans restart.
             let epoch = overlays.epoch + 1;
             *overlays = Overlays { epoch, ..Overlays::default() };
 
@@ -104,7 +114,8 @@ impl StateStore {
             control.active_since = None;
             control.frozen = false;
             control.flushed = control.commits;
-            self.inner.set_disk_full(&mut control, false);
+            let disk_full = false;
+            self.inner.set_disk_full(&mut control, disk_full);
             self.inner.progress.notify_all();
             drop(control);
 
@@ -120,8 +131,8 @@ impl StateStore {
         };
         drop(drain);
 
-        if let Some(old) = old {
-            discard(old, old_dir.as_ref());
+        if let Some(old_engine) = old_engine {
+            discard(old_engine, old_dir.as_ref());
         }
         Ok(())
     }
@@ -130,9 +141,9 @@ impl StateStore {
 /// Closes an engine that is no longer needed and deletes its files. After a failure, the next open
 /// cleans up.
 fn discard(engine: Box<dyn Engine>, store_dir: Option<&StoreDir>) {
-    let closed = engine.close().map_err(StateStoreError::from);
-    let removed = store_dir.map_or(Ok(()), StoreDir::remove_engine);
-    if let Err(error) = closed.and(removed) {
+    let close_result = engine.close().map_err(StateStoreError::from);
+    let remove_result = store_dir.map_or(Ok(()), StoreDir::remove_engine);
+    if let Err(error) = close_result.and(remove_result) {
         tracing::warn!(
             %error,
             event = "state_store.cleanup_failed",
@@ -147,26 +158,42 @@ fn load<E: From<StateStoreError>>(
     engine: &dyn Engine,
     mut records: impl Iterator<Item = Result<TableRecord, E>>,
 ) -> Result<(), E> {
-    let mut unfinished = Some(Loader::default());
-    let mut next_batch = || -> Result<Option<Vec<EngineWrite>>, E> {
-        let Some(loader) = &mut unfinished else { return Ok(None) };
-        for record in records.by_ref() {
-            loader.take(record?)?;
-            if let Some(batch) = loader.complete.take() {
-                return Ok(Some(batch));
-            }
+    let mut loader = Some(Loader::default());
+    let batches = std::iter::from_fn(|| next_batch(&mut loader, &mut records).transpose());
+
+    pipeline::feed(batches, |batches| {
+        let applied_batches = batches
+            .map(|batch: Vec<EngineWrite>| engine.apply(&batch).map_err(StateStoreError::from));
+        // A flush may include a part of the next batch. That is harmless, because the engine is not
+        // used before the last flush.
+        pipeline::run(applied_batches, |()| flush_or_fail(engine))
+    })
+}
+
+/// Passes records to the loader in `slot` until a batch is complete. The last batch empties `slot`.
+fn next_batch<E: From<StateStoreError>>(
+    slot: &mut Option<Loader>,
+    records: &mut impl Iterator<Item = Result<TableRecord, E>>,
+) -> Result<Option<Vec<EngineWrite>>, E> {
+    let Some(loader) = slot.as_mut() else { return Ok(None) };
+    for record in records {
+        loader.push_record(record?)?;
+        if let Some(batch) = loader.complete.take() {
+            return Ok(Some(batch));
         }
-        Ok(unfinished.take().map(Loader::finish).transpose()?)
-    };
+    }
 
-    let apply = |batch: Vec<EngineWrite>| engine.apply(&batch).map_err(StateStoreError::from);
-    // A flush may include a part of the next batch. The engine is not in use before the last flush.
-    let flush = |()| -> Result<(), StateStoreError> {
-        Ok(engine.flush()?.then_some(()).ok_or(StoreError::LowDiskSpace)?)
-    };
+    let last_batch = slot.take().map(Loader::finish).transpose()?;
+    Ok(last_batch)
+}
 
-    let batches = std::iter::from_fn(|| next_batch().transpose());
-    pipeline::feed(batches, |batches| pipeline::run(batches.map(apply), flush))
+/// Flushes the engine, and treats a full disk as an error.
+fn flush_or_fail(engine: &dyn Engine) -> Result<(), StateStoreError> {
+    let is_flushed = engine.flush()?;
+    if !is_flushed {
+        return Err(StoreError::LowDiskSpace.into());
+    }
+    Ok(())
 }
 
 /// A block of a sequential table that is being filled.
@@ -194,7 +221,7 @@ struct Loader {
 }
 
 impl Loader {
-    fn take(&mut self, (table, (key, value)): TableRecord) -> Result<(), StateStoreError> {
+    fn push_record(&mut self, (table, (key, value)): TableRecord) -> Result<(), StateStoreError> {
         let current = (table, key.clone());
         if self.last.as_ref().is_some_and(|last| *last >= current) {
             return Err(StoreError::Corrupt {
@@ -234,10 +261,9 @@ impl Loader {
     }
 
     fn write(&mut self, (key, value): EngineWrite) {
-        let is_new_section = |(last, _): &EngineWrite| Section::of(last) != Section::of(&key);
-        if self.bytes >= MAX_BATCH_BYTES
-            || (self.bytes >= BATCH_BYTES && self.writes.last().is_some_and(is_new_section))
-        {
+        let is_full_section = self.bytes >= BATCH_BYTES
+            && self.writes.last().is_some_and(|(last, _)| Section::of(last) != Section::of(&key));
+        if is_full_section || self.bytes >= MAX_BATCH_BYTES {
             self.complete = Some(std::mem::take(&mut self.writes));
             self.bytes = 0;
         }
@@ -259,7 +285,9 @@ impl Loader {
         self.write_block()?;
         check_digest(self.state_meta.sum, self.state_meta.records, self.sum, self.records)?;
 
-        let writes = self.complete.into_iter().flatten().chain(self.writes);
-        Ok(writes.chain([self.sums.write()]).collect())
+        let mut batch = self.complete.unwrap_or_default();
+        batch.extend(self.writes);
+        batch.push(self.sums.write());
+        Ok(batch)
     }
 }

@@ -41,9 +41,14 @@ impl ResidentTables {
         start: &[u8],
         limit: usize,
     ) -> Option<Vec<Record>> {
-        let records =
-            self.0.get(&table)?.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
-        let records = records.take_while(|(key, _)| key.starts_with(prefix)).take(limit);
-        Some(records.map(|(key, value)| (key.clone(), value.clone())).collect())
+        let records = self
+            .0
+            .get(&table)?
+            .range::<[u8], _>((Bound::Included(start), Bound::Unbounded))
+            .take_while(|(key, _)| key.starts_with(prefix))
+            .take(limit)
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
+        Some(records)
     }
 }

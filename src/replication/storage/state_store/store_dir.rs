@@ -79,19 +79,21 @@ impl StoreDir {
     }
 
     /// Counts a recovery attempt before a state store that was not closed cleanly is read. Returns
-    /// false if there have been too many attempts: the earlier processes were killed, perhaps
-    /// because of the memory that the engine consumes on damaged files, and this process would be
-    /// killed too.
+    /// false if there have already been `max_attempts`. The earlier processes were then killed
+    /// while reading it, perhaps because the engine consumes too much memory on damaged files, and
+    /// this process would be killed too.
     pub(super) fn begin_recovery_attempt(dir: &Path, max_attempts: usize) -> bool {
         if dir.join(CLEAN).exists() || !dir.join(CURRENT).exists() {
             return true;
         }
 
         let attempts = fs::read(dir.join(ATTEMPTS_FILE)).map_or(0, |starts| starts.len());
-        if attempts < max_attempts {
-            add_recovery_attempts(dir, 1);
+        if attempts >= max_attempts {
+            return false;
         }
-        attempts < max_attempts
+
+        add_recovery_attempts(dir, 1);
+        true
     }
 
     /// Resets the count of recovery attempts after the state store has been read to its end,
@@ -105,8 +107,7 @@ impl StoreDir {
     /// evidence of damage.
     pub(super) fn cancel_recovery_attempt(dir: &Path) {
         let path = dir.join(ATTEMPTS_FILE);
-        let one_less = |file: File| file.set_len(file.metadata()?.len().saturating_sub(1));
-        if let Err(error) = File::options().write(true).open(&path).and_then(one_less) {
+        if let Err(error) = remove_last_byte(&path) {
             tracing::warn!(
                 %error,
                 path = %path.display(),
@@ -128,10 +129,10 @@ impl StoreDir {
     }
 
     fn mark_unusable(dir: &Path, starts: usize) {
-        // A full disk cannot store the marker, but the state store can be deleted at once instead.
-        if !add_recovery_attempts(dir, starts)
-            && let Err(error) = Self::discard(dir)
-        {
+        // If the marker cannot be written, for example because the disk is full, delete the state
+        // store now instead of at the next start.
+        let is_marked = add_recovery_attempts(dir, starts);
+        if !is_marked && let Err(error) = Self::discard(dir) {
             tracing::error!(
                 %error,
                 event = "state_store.remove_failed",
@@ -176,10 +177,10 @@ impl StoreDir {
     /// Syncs and checksums the engine's files, and writes the clean-shutdown marker. The engine
     /// must be closed.
     pub(super) fn mark_clean(&self, mark: &CleanMarker) -> Result<(), StateStoreError> {
-        let error = |error| StateStoreError::io("mark as clean", &self.dir)(error);
-        let files = checksum_files(&self.engine_dir(), true).map_err(error)?;
+        let io_error = |error| StateStoreError::io("mark as clean", &self.dir)(error);
+        let files = checksum_files(&self.engine_dir(), SyncMode::SyncFirst).map_err(io_error)?;
         let body = format!("{FORMAT}\nstate {}\n{files}", hex::encode(mark.state_digest));
-        write_checksummed(&self.dir, CLEAN, &body).map_err(error)
+        write_checksummed(&self.dir, CLEAN, &body).map_err(io_error)
     }
 
     /// Removes the clean-shutdown marker and returns it if it is valid. Returns `None` after an
@@ -202,7 +203,9 @@ impl StoreDir {
         };
 
         let error = StateStoreError::io("checksum the files of", &self.dir);
-        if checksum_files(&self.engine_dir(), false).map_err(error)? != files {
+        let current_files =
+            checksum_files(&self.engine_dir(), SyncMode::ReadOnly).map_err(error)?;
+        if current_files != files {
             return Err(StateStoreError::Changed(self.dir.clone()));
         }
 
@@ -213,18 +216,16 @@ impl StoreDir {
     /// Deletes the clean-shutdown marker and syncs the directory, because the marker must never
     /// reappear after a power loss.
     fn remove_clean(&self) -> Result<(), StateStoreError> {
-        let remove = || {
-            fs::remove_file(self.dir.join(CLEAN))?;
-            sync_dir(&self.dir)
-        };
-        remove().map_err(StateStoreError::io("remove the clean marker of", &self.dir))
+        let io_error = |error| StateStoreError::io("remove the clean marker of", &self.dir)(error);
+        fs::remove_file(self.dir.join(CLEAN)).map_err(io_error)?;
+        sync_dir(&self.dir).map_err(io_error)
     }
 
     fn remove_leftovers(&self) -> io::Result<()> {
-        let keep = [CURRENT, CLEAN, ATTEMPTS_FILE].map(|name| self.dir.join(name));
+        let marker_paths = [CURRENT, CLEAN, ATTEMPTS_FILE].map(|name| self.dir.join(name));
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
-            if !keep.contains(&path) && path != self.engine_dir() {
+            if !marker_paths.contains(&path) && path != self.engine_dir() {
                 remove_any(&path)?;
             }
         }
@@ -249,10 +250,20 @@ fn add_recovery_attempts(dir: &Path, starts: usize) -> bool {
     true
 }
 
+/// Shortens a file by one byte, unless it is empty.
+fn remove_last_byte(path: &Path) -> io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    let length = file.metadata()?.len();
+    file.set_len(length.saturating_sub(1))
+}
+
 /// Creates the directory and makes its directory entry durable.
 fn make_dir(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
-    dir.parent().map_or(Ok(()), sync_dir)
+    if let Some(parent) = dir.parent() {
+        sync_dir(parent)?;
+    }
+    Ok(())
 }
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
@@ -261,13 +272,15 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 }
 
 fn remove_any(path: &Path) -> io::Result<()> {
-    let removed = match fs::symlink_metadata(path) {
+    let result = match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),
         Err(error) => Err(error),
     };
-    removed
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 /// Atomically and durably replaces a file with `body` followed by its checksum.
@@ -286,7 +299,8 @@ fn write_checksummed(dir: &Path, name: &str, body: &str) -> io::Result<()> {
 fn verify_checksummed(bytes: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
     let (body, sum) = text.split_at_checked(text.rfind("crc32c ")?)?;
-    (sum == format!("crc32c {:08x}\n", crc32c::crc32c(body.as_bytes()))).then_some(body)
+    let expected = format!("crc32c {:08x}\n", crc32c::crc32c(body.as_bytes()));
+    (sum == expected).then_some(body)
 }
 
 fn parse_current(bytes: &[u8]) -> Option<u64> {
@@ -302,45 +316,57 @@ fn parse_clean(bytes: &[u8]) -> Option<(CleanMarker, &str)> {
     Some((CleanMarker { state_digest }, files))
 }
 
-/// Returns one line per file under `dir`, with its checksum, length and path. If `sync` is set,
-/// each file is synced first.
-fn checksum_files(dir: &Path, sync: bool) -> io::Result<String> {
+/// Whether files and directories are synced before their checksums are computed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SyncMode {
+    SyncFirst,
+    ReadOnly,
+}
+
+/// Returns one line per file under `dir`, with its checksum, length and path.
+fn checksum_files(dir: &Path, mode: SyncMode) -> io::Result<String> {
     let mut paths = Vec::new();
-    list(dir, sync, &mut paths)?;
+    list_files(dir, mode, &mut paths)?;
     paths.sort();
 
     let mut lines = String::new();
     let mut buffer = vec![0; 1 << 20];
     for path in paths {
         let mut file = File::open(&path)?;
-        if sync {
+        if mode == SyncMode::SyncFirst {
             file.sync_all()?;
         }
 
         let mut sum = 0;
         let mut length = 0_u64;
         loop {
-            let read = file.read(&mut buffer)?;
-            let Some(bytes) = buffer.get(..read).filter(|bytes| !bytes.is_empty()) else { break };
+            let read_bytes = file.read(&mut buffer)?;
+            let Some(bytes) = buffer.get(..read_bytes).filter(|bytes| !bytes.is_empty()) else {
+                break;
+            };
             sum = crc32c::crc32c_append(sum, bytes);
-            length += read as u64;
+            length += read_bytes as u64;
         }
 
+        // The prefix is always present, because the paths were listed under `dir`.
         let name = path.strip_prefix(dir).unwrap_or(&path).display();
         lines.push_str(&format!("{sum:08x} {length} {name}\n"));
     }
     Ok(lines)
 }
 
-fn list(dir: &Path, sync: bool, paths: &mut Vec<PathBuf>) -> io::Result<()> {
+fn list_files(dir: &Path, mode: SyncMode, paths: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            list(&path, sync, paths)?;
+            list_files(&path, mode, paths)?;
         } else {
             paths.push(path);
         }
     }
 
-    if sync { sync_dir(dir) } else { Ok(()) }
+    if mode == SyncMode::SyncFirst {
+        sync_dir(dir)?;
+    }
+    Ok(())
 }

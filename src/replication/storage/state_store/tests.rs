@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_core::testing::property_config;
 use holdfast_core::testing::time::WAIT_TIMEOUT;
-use holdfast_state::{Digest, MemoryStore};
+use holdfast_state::{Digest, MemoryStore, RecordTotals};
 use proptest::prelude::*;
 
 use super::*;
@@ -30,7 +30,7 @@ fn small() -> StateStoreOptions {
 fn with_state_meta(model: &MemoryStore, changes: WriteSet, index: u64) -> WriteSet {
     model.commit(changes.clone()).unwrap();
 
-    let (sum, records) = Digest::recount(model.records());
+    let RecordTotals { sum, records } = Digest::recount(model.records());
     let position = Some(Position { term: 1, index });
     let state_meta = StateMeta { position, sum, records, ..StateMeta::default() };
 
@@ -70,12 +70,14 @@ fn assert_matches_model(store: &StateStore, model: &MemoryStore) {
     assert_same_records(&frozen, &model.records());
 
     let parts = [
-        (Table::Meta, Some(Table::Keys)),
-        (Table::Audit, Some(Table::Audit)),
-        (Table::Requests, None),
+        TableRange { first: Table::Meta, last: Some(Table::Keys) },
+        TableRange { first: Table::Audit, last: Some(Table::Audit) },
+        TableRange { first: Table::Requests, last: None },
     ];
-    for (frozen, (from, last)) in store.freeze_ranges(parts).unwrap().into_iter().zip(parts) {
-        let is_in = |table: Table| table >= from && last.is_none_or(|last| table <= last);
+    for (frozen, TableRange { first, last }) in
+        store.freeze_ranges(parts).unwrap().into_iter().zip(parts)
+    {
+        let is_in = |table: Table| table >= first && last.is_none_or(|last| table <= last);
         let expected = model.records().into_iter().filter(|(table, _)| is_in(*table));
         assert_same_records(
             &frozen.map(Result::unwrap).collect::<Vec<_>>(),

@@ -24,6 +24,13 @@ struct SectionCheck {
     computed: OnceLock<Result<SectionChecksum, EngineError>>,
 }
 
+/// The part of a section on which the result of a read depends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Coverage {
+    Keys,
+    KeysAndValues,
+}
+
 #[derive(Debug)]
 pub(super) struct UnverifiedEngine {
     engine: Box<dyn Engine>,
@@ -41,15 +48,19 @@ impl UnverifiedEngine {
         unverified: Arc<AtomicBool>,
         dir: PathBuf,
     ) -> Self {
-        let sections = sums.0.into_iter().map(|(section, expected)| {
-            (section, SectionCheck { expected, computed: OnceLock::new() })
-        });
-        Self { engine, sections: sections.collect(), unverified, dir }
+        let sections = sums
+            .0
+            .into_iter()
+            .map(|(section, expected)| {
+                (section, SectionCheck { expected, computed: OnceLock::new() })
+            })
+            .collect();
+        Self { engine, sections, unverified, dir }
     }
 
     /// Runs `read` and returns its result only if `confirm` succeeds. On failure, marks the state
     /// store as corrupt so that no later start uses it.
-    fn checked<T>(
+    fn read_checked<T>(
         &self,
         read: impl Fn() -> Result<T, EngineError>,
         confirm: impl FnOnce(&T) -> Result<(), EngineError>,
@@ -58,55 +69,104 @@ impl UnverifiedEngine {
             return read();
         }
 
-        let answer = read().and_then(|answer| confirm(&answer).map(|()| answer));
+        let answer = read().and_then(|answer| {
+            confirm(&answer)?;
+            Ok(answer)
+        });
 
-        // Verification may have finished in the meantime, and later writes may have made the
-        // checksums stale.
+        // If the verification has finished in the meantime, writes may have resumed and made the
+        // checksums stale. A mismatch then proves no damage, so read again without the check.
         if !self.unverified.load(Ordering::Acquire) {
             return read();
         }
         answer.inspect_err(|_| StoreDir::mark_corrupt(&self.dir))
     }
 
-    /// Verifies the keys of a section, and also its values if a read has returned one of them.
-    fn confirm(&self, section: Section, has_value: bool) -> Result<(), EngineError> {
-        let is_intact = match self.sections.get(&section) {
-            None => !has_value,
-            Some(SectionCheck { expected, computed }) => match self
-                .engine
-                .key_checksum(&section.bounds().0)?
-            {
-                Some(keys) if !has_value || keys != expected.keys => keys == expected.keys,
-                _ => computed.get_or_init(|| self.compute_checksum(section)).clone()? == *expected,
-            },
+    /// Verifies the sections that a range read has covered, and the values that it has returned.
+    fn confirm_range(
+        &self,
+        from: &[u8],
+        end: Option<&[u8]>,
+        limit: usize,
+        pairs: &[(Bytes, Bytes)],
+    ) -> Result<(), EngineError> {
+        let last_section = match pairs.last() {
+            Some((key, _)) if pairs.len() == limit => Section::of(key),
+            _ => Section::of(end.unwrap_or(&TABLES_END)),
         };
-        if is_intact {
+
+        for (section, _) in self.sections.range(Section::of(from)..) {
+            if *section > last_section {
+                break;
+            }
+            self.confirm_section(*section, Coverage::Keys)?;
+        }
+        for (key, _) in pairs {
+            self.confirm_section(Section::of(key), Coverage::KeysAndValues)?;
+        }
+        Ok(())
+    }
+
+    /// Verifies the part of a section on which a read depends.
+    fn confirm_section(&self, section: Section, coverage: Coverage) -> Result<(), EngineError> {
+        if self.is_intact(section, coverage)? {
             return Ok(());
         }
 
         Err(EngineError(format!(
             "the state store is damaged: section {} does not match its checksum",
-            hex::encode(section.bounds().0)
+            hex::encode(section.bounds().start)
         )))
+    }
+
+    fn is_intact(&self, section: Section, coverage: Coverage) -> Result<bool, EngineError> {
+        // A section without a checksum is empty. Finding no keys in it is correct, but finding a
+        // value shows damage.
+        let Some(SectionCheck { expected, computed }) = self.sections.get(&section) else {
+            return Ok(coverage == Coverage::Keys);
+        };
+
+        if let Some(key_checksum) = self.engine.key_checksum(&section.bounds().start)? {
+            if key_checksum != expected.keys {
+                return Ok(false);
+            }
+            if coverage == Coverage::Keys {
+                return Ok(true);
+            }
+        }
+
+        let checksum = computed.get_or_init(|| self.compute_checksum(section)).clone()?;
+        Ok(checksum == *expected)
     }
 
     fn compute_checksum(&self, section: Section) -> Result<SectionChecksum, EngineError> {
         let mut sum = SectionChecksum::default();
-        let (from, end) = section.bounds();
-        let visited = self.engine.visit(&from, end.as_deref(), &mut |pairs| {
-            pairs.iter().for_each(|(key, stored)| sum.change(key, None, Some(stored)));
-            Ok(())
-        });
-        visited.map(|()| sum).map_err(|error| EngineError(error.to_string()))
+        let bounds = section.bounds();
+        self.engine
+            .visit(&bounds.start, bounds.end.as_deref(), &mut |pairs| {
+                for (key, stored) in pairs {
+                    sum.change(key, None, Some(stored));
+                }
+                Ok(())
+            })
+            .map_err(|error| EngineError(error.to_string()))?;
+        Ok(sum)
     }
 }
 
 impl Engine for UnverifiedEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let is_record = *key < TABLES_END[..];
-        self.checked(
+        self.read_checked(
             || self.engine.get(key),
-            |value| self.confirm(Section::of(key), is_record && value.is_some()),
+            |value| {
+                let coverage = if is_record && value.is_some() {
+                    Coverage::KeysAndValues
+                } else {
+                    Coverage::Keys
+                };
+                self.confirm_section(Section::of(key), coverage)
+            },
         )
     }
 
@@ -116,17 +176,10 @@ impl Engine for UnverifiedEngine {
         end: Option<&[u8]>,
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
-        let confirm = |pairs: &Vec<(Bytes, Bytes)>| {
-            let last = pairs.last().filter(|_| pairs.len() == limit).map(|(key, _)| &key[..]);
-            let last = Section::of(last.or(end).unwrap_or(&TABLES_END));
-            let mut passed = self
-                .sections
-                .range(Section::of(from)..)
-                .take_while(|(section, _)| **section <= last);
-            passed.try_for_each(|(section, _)| self.confirm(*section, false))?;
-            pairs.iter().try_for_each(|(key, _)| self.confirm(Section::of(key), true))
-        };
-        self.checked(|| self.engine.range(from, end, limit), confirm)
+        self.read_checked(
+            || self.engine.range(from, end, limit),
+            |pairs| self.confirm_range(from, end, limit, pairs),
+        )
     }
 
     /// Reads without verifying sections, because the full verification itself uses this method.
@@ -178,7 +231,9 @@ mod tests {
             Ok(7)
         };
 
-        let answer = wrapper.checked(overtaken, |_| wrapper.confirm(Section::of(b"new"), true));
+        let answer = wrapper.read_checked(overtaken, |_| {
+            wrapper.confirm_section(Section::of(b"new"), Coverage::KeysAndValues)
+        });
         assert_eq!(answer.unwrap(), 7);
         assert!(!dir.path().join("DOUBT").exists());
     }

@@ -58,8 +58,9 @@ pub(super) struct ValueLog {
     writer: Mutex<Writer>,
 }
 
-/// The values written and read since the last flush. A flush replaces both fields together, so that
-/// a slow reader puts a stale value only into the old cache.
+/// The values written and read since the last flush. A flush replaces both fields together. A
+/// reader that started before the flush therefore puts its possibly stale value into the old cache,
+/// which is no longer used.
 #[derive(Debug, Default)]
 struct Recent {
     /// Writes that are not yet in the index.
@@ -68,14 +69,19 @@ struct Recent {
 }
 
 impl Recent {
-    /// Empties the cache, and keeps only the writes that arrived after `flushed` was taken, which
-    /// happens while a snapshot is loaded. Returns the former contents.
+    /// Empties the cache, and removes the writes in `flushed` from the pending writes. Writes that
+    /// arrived during the flush are kept; they occur while a snapshot is loaded. Returns the former
+    /// contents.
     fn remove_flushed(&mut self, flushed: &Arc<Changes>) -> Self {
         let old = std::mem::take(self);
         if !Arc::ptr_eq(&old.pending, flushed) {
-            let newer = old.pending.iter().filter(|(key, value)| flushed.get(*key) != Some(*value));
-            self.pending =
-                Arc::new(newer.map(|(key, value)| (key.clone(), value.clone())).collect());
+            let newer_writes = old
+                .pending
+                .iter()
+                .filter(|(key, value)| flushed.get(*key) != Some(*value))
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect();
+            self.pending = Arc::new(newer_writes);
         }
         old
     }
@@ -135,6 +141,8 @@ impl ValueLog {
                 return Ok(Some(value));
             }
 
+            // The value's file has been deleted. If garbage collection has moved the value, the
+            // index now has a new pointer. An unchanged pointer means that the file was lost.
             match self.index.get(key)? {
                 Some(current) if current == stored => {
                     let missing = format!("file {} is missing", pointer.at.file);
@@ -148,17 +156,21 @@ impl ValueLog {
 
     /// Like [`Self::read_pointer`], for the keys and pointers of a range.
     fn read_pointers(&self, stored: Vec<(Bytes, Bytes)>) -> Result<Vec<EngineWrite>, EngineError> {
-        let pointers = stored.iter().map(|(_, pointer)| Pointer::decode(pointer));
-        let pointers = pointers.collect::<io::Result<Vec<_>>>()?;
-        let runs = || pointers.chunk_by(Pointer::is_followed_by);
+        let pointers = stored
+            .iter()
+            .map(|(_, pointer)| Pointer::decode(pointer))
+            .collect::<io::Result<Vec<_>>>()?;
+        let adjacent_runs = || pointers.chunk_by(Pointer::is_followed_by);
 
         // Values of different flushes are far apart on disk. Without prefetching, each read would
         // wait for the disk in turn.
-        runs().skip(1).try_for_each(|run| self.files.prefetch(run))?;
+        for run in adjacent_runs().skip(1) {
+            self.files.prefetch(run)?;
+        }
 
         let mut pairs = Vec::with_capacity(stored.len());
         let mut stored = stored.into_iter();
-        for run in runs() {
+        for run in adjacent_runs() {
             let mut values = self.files.read(run)?.into_iter();
             for (key, pointer) in stored.by_ref().take(run.len()) {
                 let value = match values.next() {
@@ -181,17 +193,18 @@ impl ValueLog {
         purge: bool,
     ) -> Result<bool, EngineError> {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
-        if !self.index.reserve_for(writes)? {
+        let has_space = self.index.reserve_for(writes)?;
+        if !has_space {
             return Ok(false);
         }
 
         let (mut pointers, end) = match self.files.append(writer.end, writes) {
             Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => return Ok(false),
-            appended => appended?,
+            result => result?,
         };
 
-        // The index names a new file before that file is created, so that an open needs to read
-        // only that file.
+        // If the next batch goes into a new file, record that in the index before the file is
+        // created. An open then has to replay only the one file that the index names.
         let is_full = end.offset >= writer.file_bytes;
         let next = if purge {
             ValueLogOffset { file: next_generation(end.file), offset: 0 }
@@ -202,10 +215,14 @@ impl ValueLog {
         };
         pointers.push((END_KEY, Some(add_checksum(&END_KEY, &next.encode()))));
 
-        let replaced = self.index.write(&pointers)?;
-        // The former end of the log is among the replaced values, and is not a pointer.
-        let replaced = replaced.iter().filter_map(|old| Pointer::decode(old).ok());
-        writer.garbage_bytes = replaced.map(|old| u64::from(old.length)).sum();
+        let old_pointers = self.index.write(&pointers)?;
+        // The replaced values include the old value of `END_KEY`, which is not a pointer and is
+        // skipped.
+        writer.garbage_bytes = old_pointers
+            .iter()
+            .filter_map(|old| Pointer::decode(old).ok())
+            .map(|old| u64::from(old.length))
+            .sum();
         writer.end = next;
         Ok(true)
     }
@@ -250,17 +267,25 @@ impl Engine for ValueLog {
             // the index.
             let pending: Vec<_> = {
                 let pending = &self.recent.read().pending;
-                let within =
-                    pending.range::<[u8], _>((Bound::Included(&*from), Bound::Excluded(end)));
-                within.take(remaining).map(|(key, value)| (key.clone(), value.clone())).collect()
+                pending
+                    .range::<[u8], _>((Bound::Included(&*from), Bound::Excluded(end)))
+                    .take(remaining)
+                    .map(|(key, value)| (key.clone(), value.clone()))
+                    .collect()
             };
             let stored = self.read_pointers(self.index.range(&from, end, remaining)?)?;
             let merged: Changes = stored.into_iter().chain(pending).collect();
 
-            let last = merged.keys().nth(remaining - 1);
-            from = last.map_or_else(|| end.to_vec(), |key| [key, &[0][..]].concat());
-            let merged = merged.into_iter().take(remaining);
-            pairs.extend(merged.filter_map(|(key, value)| Some((key, value?))));
+            // Each source returned at most `remaining` entries, so only the first `remaining`
+            // merged entries are certainly complete. Deletions among them yield no pair, so the
+            // loop may continue at the smallest key after the last of them.
+            from = match merged.keys().nth(remaining - 1) {
+                Some(last_key) => [last_key, &[0][..]].concat(),
+                None => end.to_vec(),
+            };
+            pairs.extend(
+                merged.into_iter().take(remaining).filter_map(|(key, value)| Some((key, value?))),
+            );
         }
         Ok(pairs)
     }
@@ -277,7 +302,8 @@ impl Engine for ValueLog {
             return Ok(true);
         }
 
-        // Work on a copy, because this step has to be repeated if the disk is full.
+        // Advance a copy of the garbage collection state. If the disk is full, the copy is dropped
+        // and the next flush repeats the step.
         let mut gc = writer.gc.clone();
 
         // If the free space cannot be queried, the write itself will reveal the problem.
@@ -297,15 +323,24 @@ impl Engine for ValueLog {
         }
 
         let max_move_bytes = if is_low_on_space { 0 } else { writer.file_bytes / 4 };
-        let written = pending.values().flatten().map(|value| value.len() as u64).sum();
-        let mut writes =
-            gc.step(self, writer.end.file, writer.garbage_bytes, written, max_move_bytes.into())?;
+        let written_bytes = pending.values().flatten().map(|value| value.len() as u64).sum();
+        let mut writes = gc.step(
+            self,
+            writer.end.file,
+            writer.garbage_bytes,
+            written_bytes,
+            max_move_bytes.into(),
+        )?;
+
+        // A pending write is newer than a value that garbage collection moves, so it takes
+        // precedence.
         writes.retain(|(key, _)| !pending.contains_key(key));
         writes.extend(pending.iter().map(|(key, value)| (key.clone(), value.clone())));
 
         let (table, marker) = Table::PURGE_MARKER;
         let purge = pending.contains_key(&engine_key(table, marker));
-        if !self.commit(&mut writer, &writes, purge)? {
+        let is_committed = self.commit(&mut writer, &writes, purge)?;
+        if !is_committed {
             return Ok(false);
         }
 

@@ -23,6 +23,7 @@
 //!   (8), then 1 if there is a last entry)
 //! - 10: log closed
 
+use bytes::BufMut as _;
 use bytes::Bytes;
 use holdfast_state::Position;
 
@@ -35,6 +36,8 @@ pub(super) const RECORD_HEADER_BYTES: usize = 32;
 const SEGMENT_MAGIC: &[u8; 8] = b"HFWALSEG";
 const BATCH_MAGIC: &[u8; 4] = b"HFB1";
 const ALIGN: usize = 8;
+/// The node id that is stored for a vote without a candidate. Real node ids start at 1.
+const NO_CANDIDATE: u64 = 0;
 
 /// The header of a WAL segment file: its number, random salt and length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +46,13 @@ pub(super) struct SegmentHeader {
     pub(super) salt: u64,
     /// The segment file's length at creation, in bytes, or 0 if it was not recorded.
     pub(super) length: u64,
+}
+
+/// A segment header as it was read, with the format version of its segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct VersionedHeader {
+    pub(super) header: SegmentHeader,
+    pub(super) format: u32,
 }
 
 /// A reader of consecutive fixed-size, little-endian fields in WAL data. Its methods return `None`
@@ -84,7 +94,7 @@ impl SegmentHeader {
 
     /// Decodes a WAL segment's header and its format version, or returns a description of the
     /// damage.
-    pub(super) fn decode(bytes: &[u8]) -> Result<(Self, u32), &'static str> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<VersionedHeader, &'static str> {
         let short = "the segment header is truncated";
         let mut fields = Fields(bytes);
         let magic: [u8; 8] = fields.take().ok_or(short)?;
@@ -94,12 +104,12 @@ impl SegmentHeader {
         let salt = fields.u64().ok_or(short)?;
         let sum = fields.u32().ok_or(short)?;
 
-        let covered = bytes.get(..32).ok_or(short)?;
-        if magic != *SEGMENT_MAGIC || crc32c::crc32c(covered) != sum {
+        let covered_bytes = bytes.get(..32).ok_or(short)?;
+        if magic != *SEGMENT_MAGIC || crc32c::crc32c(covered_bytes) != sum {
             return Err("the segment header is damaged");
         }
 
-        Ok((Self { number, salt, length }, format))
+        Ok(VersionedHeader { header: Self { number, salt, length }, format })
     }
 }
 
@@ -142,7 +152,7 @@ impl BatchBuilder {
     }
 
     /// Adds an entry and returns the offset of its record from the start of the batch.
-    pub(super) fn entry(&mut self, entry: &LogEntry) -> usize {
+    pub(super) fn push_entry(&mut self, entry: &LogEntry) -> usize {
         let kind = match entry.payload {
             Payload::Blank => 1,
             Payload::Command(_) => 2,
@@ -151,35 +161,33 @@ impl BatchBuilder {
         self.push(kind, entry.id, entry.payload.bytes())
     }
 
-    pub(super) fn vote(&mut self, vote: &Vote) {
-        // A vote without a candidate is stored with node 0, which is free because node ids start
-        // at 1.
-        let position = Position { term: vote.term, index: vote.voted_for.unwrap_or(0) };
+    pub(super) fn push_vote(&mut self, vote: &Vote) {
+        let position = Position { term: vote.term, index: vote.voted_for.unwrap_or(NO_CANDIDATE) };
         self.push(4, position, &[u8::from(vote.committed)]);
     }
 
-    pub(super) fn committed(&mut self, position: Position) {
+    pub(super) fn push_committed(&mut self, position: Position) {
         self.push(5, position, &[]);
     }
 
-    pub(super) fn truncate_after(&mut self, last: Option<Position>) {
+    pub(super) fn push_truncate_after(&mut self, last: Option<Position>) {
         match last {
             Some(position) => self.push(6, position, &[]),
             None => self.push(8, Position::default(), &[]),
         };
     }
 
-    pub(super) fn purge(&mut self, upto: Position) {
+    pub(super) fn push_purge(&mut self, upto: Position) {
         self.push(7, upto, &[]);
     }
 
-    pub(super) fn last(&mut self, last: Option<Position>, highest: u64) {
+    pub(super) fn push_last(&mut self, last: Option<Position>, highest: u64) {
         let mut data = highest.to_le_bytes().to_vec();
         data.push(u8::from(last.is_some()));
         self.push(9, last.unwrap_or_default(), &data);
     }
 
-    pub(super) fn closed(&mut self) {
+    pub(super) fn push_closed(&mut self) {
         self.push(10, Position::default(), &[]);
     }
 
@@ -187,18 +195,11 @@ impl BatchBuilder {
         let start = self.bytes.len();
         let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
         let mut header = [0u8; RECORD_HEADER_BYTES];
-        {
-            let mut rest = &mut header[..];
-            let mut put = |field: &[u8]| {
-                let (head, tail) = std::mem::take(&mut rest).split_at_mut(field.len());
-                head.copy_from_slice(field);
-                rest = tail;
-            };
-            put(&[kind, 0, 0, 0]);
-            put(&length.to_le_bytes());
-            put(&position.term.to_le_bytes());
-            put(&position.index.to_le_bytes());
-        }
+        let mut fields = &mut header[..];
+        fields.put_slice(&[kind, 0, 0, 0]);
+        fields.put_u32_le(length);
+        fields.put_u64_le(position.term);
+        fields.put_u64_le(position.index);
 
         let sum = record_checksum(&header, data);
         if let Some(field) = header.get_mut(24..28) {
@@ -213,6 +214,7 @@ impl BatchBuilder {
     /// Completes the WAL batch with its header and padding, and returns its bytes, ready to be
     /// written.
     pub(super) fn finish(&mut self, number: u64, salt: u64) -> &[u8] {
+        // The buffer is never too short, because it always starts with room for the header.
         let payload = self.bytes.get(BATCH_HEADER_BYTES..).unwrap_or_default();
         let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
 
@@ -273,23 +275,28 @@ pub(super) fn batch_at(segment: &[u8], offset: usize, salt: u64) -> Option<Found
     let start = offset.checked_add(BATCH_HEADER_BYTES)?;
     let bytes = segment.get(start..start.checked_add(payload)?)?;
     let total = BATCH_HEADER_BYTES.checked_add(payload)?.next_multiple_of(ALIGN);
-    (crc32c::crc32c(bytes) == payload_sum).then_some(FoundBatch { number, payload, total })
+    if crc32c::crc32c(bytes) != payload_sum {
+        return None;
+    }
+    Some(FoundBatch { number, payload, total })
+}
+
+/// An intact batch and its offset in the segment.
+pub(super) struct LocatedBatch {
+    pub(super) offset: usize,
+    pub(super) batch: FoundBatch,
 }
 
 /// Returns the offset and header of the first intact batch of this segment at or after `from`,
 /// whatever its number.
-pub(super) fn find_later_batch(
-    segment: &[u8],
-    from: usize,
-    salt: u64,
-) -> Option<(usize, FoundBatch)> {
+pub(super) fn find_later_batch(segment: &[u8], from: usize, salt: u64) -> Option<LocatedBatch> {
     let from = from.next_multiple_of(ALIGN);
     (from..segment.len()).step_by(ALIGN).find_map(|offset| {
         let has_magic = segment.get(offset..).is_some_and(|rest| rest.starts_with(BATCH_MAGIC));
         if !has_magic {
             return None;
         }
-        batch_at(segment, offset, salt).map(|batch| (offset, batch))
+        batch_at(segment, offset, salt).map(|batch| LocatedBatch { offset, batch })
     })
 }
 
@@ -305,16 +312,21 @@ pub(super) fn records(payload: &Bytes) -> Result<Vec<LocatedRecord>, &'static st
     let mut records = Vec::new();
     let mut offset = 0usize;
     while offset < payload.len() {
-        let (record, length) = record_at(&payload.slice(offset..))?;
+        let SizedRecord { record, length } = record_at(&payload.slice(offset..))?;
         records.push(LocatedRecord { offset, record });
         offset = offset.saturating_add(length);
     }
     Ok(records)
 }
 
-/// Decodes and verifies the WAL record at the start of `bytes`, and returns it with its length in
-/// bytes.
-pub(super) fn record_at(bytes: &Bytes) -> Result<(Record, usize), &'static str> {
+/// A record and its encoded length in bytes.
+pub(super) struct SizedRecord {
+    pub(super) record: Record,
+    length: usize,
+}
+
+/// Decodes and verifies the WAL record at the start of `bytes`.
+pub(super) fn record_at(bytes: &Bytes) -> Result<SizedRecord, &'static str> {
     let short = "a record is truncated";
     let header: &[u8; RECORD_HEADER_BYTES] = bytes.first_chunk().ok_or(short)?;
     let mut fields = Fields(header);
@@ -336,7 +348,7 @@ pub(super) fn record_at(bytes: &Bytes) -> Result<(Record, usize), &'static str> 
         3 => Record::Entry(LogEntry { id, payload: Payload::Membership(data) }),
         4 => Record::Vote(Vote {
             term: id.term,
-            voted_for: Some(id.index).filter(|node| *node != 0),
+            voted_for: Some(id.index).filter(|node| *node != NO_CANDIDATE),
             committed: data.first() == Some(&1),
         }),
         5 => Record::Committed(id),
@@ -352,5 +364,5 @@ pub(super) fn record_at(bytes: &Bytes) -> Result<(Record, usize), &'static str> 
         10 => Record::Closed,
         _ => return Err("a record has an unknown kind"),
     };
-    Ok((record, end))
+    Ok(SizedRecord { record, length: end })
 }

@@ -57,10 +57,10 @@ pub(crate) fn opens(bytes: &[u8]) -> bool {
     let next = wal.last().map_or(0, |last| last.index.saturating_add(1));
     let term = wal.last().map_or(1, |last| last.term);
     let entry = LogEntry { id: Position { term, index: next }, payload: Payload::Blank };
-    // Only the maximum index cannot be appended.
-    let appended =
+    // The append may fail only if the log has reached the maximum index.
+    let append_result =
         wal.append(vec![entry.clone()], Box::new(|done| assert!(done.is_ok(), "{done:?}")));
-    assert!(appended.is_ok() || next == u64::MAX, "{appended:?}");
+    assert!(append_result.is_ok() || next == u64::MAX, "{append_result:?}");
 
     wal.close();
     drop(wal);
@@ -68,7 +68,7 @@ pub(crate) fn opens(bytes: &[u8]) -> bool {
     assert!(reopened.is_ok(), "what was opened can't be opened again: {reopened:?}");
 
     let (Ok(first), Ok(mut reopened)) = (first, reopened) else { return false };
-    if appended.is_ok() {
+    if append_result.is_ok() {
         assert_eq!(reopened.entries.pop(), Some(entry), "what was acknowledged is gone");
         reopened.last = first.last;
     }
@@ -80,16 +80,19 @@ pub(crate) fn opens(bytes: &[u8]) -> bool {
 /// Returns the input with every checksum field recomputed.
 pub(crate) fn with_fixed_checksums(bytes: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
+
+    // The numeric offsets in this function are those of the headers' fields; see `super::format`.
     set_checksum(&mut bytes, 0, 32);
 
     let mut offset = SEGMENT_HEADER_BYTES;
-    while let Some(length) = number(&bytes, offset.saturating_add(4)) {
+    while let Some(length) = read_length(&bytes, offset.saturating_add(4)) {
         let start = offset.saturating_add(BATCH_HEADER_BYTES);
         let end = start.saturating_add(length);
         if end > bytes.len() {
             break;
         }
 
+        // The range is always valid, because `end` was checked above.
         fix_record_checksums(bytes.get_mut(start..end).unwrap_or_default());
         let sum = crc32c::crc32c(bytes.get(start..end).unwrap_or_default());
         put(&mut bytes, offset.saturating_add(24), sum);
@@ -101,7 +104,7 @@ pub(crate) fn with_fixed_checksums(bytes: &[u8]) -> Vec<u8> {
 
 fn fix_record_checksums(payload: &mut [u8]) {
     let mut offset = 0;
-    while let Some(length) = number(payload, offset + 4) {
+    while let Some(length) = read_length(payload, offset + 4) {
         let end = offset.saturating_add(RECORD_HEADER_BYTES).saturating_add(length);
         let Some(record) = payload.get_mut(offset..end) else { break };
         put(record, 24, 0);
@@ -119,7 +122,7 @@ fn set_checksum(bytes: &mut [u8], start: usize, length: usize) {
     put(bytes, end, sum);
 }
 
-fn number(bytes: &[u8], offset: usize) -> Option<usize> {
+fn read_length(bytes: &[u8], offset: usize) -> Option<usize> {
     let bytes = bytes.get(offset..)?.first_chunk::<4>()?;
     usize::try_from(u32::from_le_bytes(*bytes)).ok()
 }
@@ -134,63 +137,37 @@ fn put(bytes: &mut [u8], offset: usize, number: u32) {
 pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     use bytes::Bytes;
 
-    use super::DurableCallback;
     use super::format::{BatchBuilder, SegmentHeader};
 
-    fn ignore() -> DurableCallback {
-        Box::new(|done| done.unwrap())
-    }
-
-    let at = |index| Position { term: 1, index };
-    let entry = move |index, payload| LogEntry { id: at(index), payload };
-    let salted = |length, batches: &mut dyn FnMut(&mut Vec<u8>)| {
-        let mut bytes = SegmentHeader { number: 0, salt: 7, length }.encode();
-        batches(&mut bytes);
-        bytes
-    };
+    let position_at = |index| Position { term: 1, index };
+    let entry_at = |index, payload| LogEntry { id: position_at(index), payload };
     let vote = Vote { term: 3, voted_for: Some(2), committed: true };
 
     // Every kind of record, in the order in which a WAL writes them.
     let mut builder = BatchBuilder::new();
-    builder.last(Some(at(4)), 4);
-    builder.vote(&vote);
-    builder.committed(at(4));
-    builder.purge(at(4));
-    builder.entry(&entry(5, Payload::Blank));
-    builder.entry(&entry(6, Payload::Command(Bytes::from_static(b"a command"))));
+    builder.push_last(Some(position_at(4)), 4);
+    builder.push_vote(&vote);
+    builder.push_committed(position_at(4));
+    builder.push_purge(position_at(4));
+    builder.push_entry(&entry_at(5, Payload::Blank));
+    builder.push_entry(&entry_at(6, Payload::Command(Bytes::from_static(b"a command"))));
     let first = builder.finish(0, 7).to_vec();
 
     builder.clear();
-    builder.truncate_after(Some(at(5)));
-    builder.entry(&entry(6, Payload::Membership(Bytes::from_static(b"a membership"))));
-    builder.closed();
+    builder.push_truncate_after(Some(position_at(5)));
+    builder.push_entry(&entry_at(6, Payload::Membership(Bytes::from_static(b"a membership"))));
+    builder.push_closed();
     let second = builder.finish(1, 7).to_vec();
 
-    let whole = salted(0, &mut |bytes| {
-        bytes.extend_from_slice(&first);
-        bytes.extend_from_slice(&second);
-    });
-    let torn = salted(0, &mut |bytes| {
-        bytes.extend_from_slice(&first);
-        bytes.extend_from_slice(&second[..40]);
-    });
+    let header = SegmentHeader { number: 0, salt: 7, length: 0 }.encode();
+    let whole = [&header[..], &first[..], &second[..]].concat();
+    let torn = [&header[..], &first[..], &second[..40]].concat();
 
-    // One more seed is written by the WAL itself. The simulation makes its salt deterministic.
-    let log = move || {
-        holdfast_core::runtime::simulate(1);
-        let fs = SimFs::new();
-        let wal = open(&fs).unwrap();
-        wal.save_vote(vote, ignore()).unwrap();
-        wal.append(vec![entry(0, Payload::Blank)], ignore()).unwrap();
-        wal.truncate_after(None, ignore()).unwrap();
-        let again = Payload::Command(Bytes::from_static(b"again"));
-        wal.append(vec![entry(0, again)], ignore()).unwrap();
-        wal.close();
-        holdfast_core::fs::Fs::from(fs).read_file(Path::new(FILE)).unwrap()
-    };
-
-    let mut written = std::thread::spawn(log).join().unwrap();
+    let mut written = std::thread::spawn(move || write_segment(vote)).join().unwrap();
     written.truncate(1536);
+
+    // Clear the header's length field. Otherwise the shortened segment would be rejected as
+    // truncated.
     put(&mut written, 12, 0);
     let written = with_fixed_checksums(&written);
 
@@ -198,4 +175,27 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         .into_iter()
         .map(|(name, bytes)| ("wal", name.to_owned(), bytes))
         .collect()
+}
+
+/// Returns a segment that the WAL itself has written. The salt is deterministic, because this turns
+/// the calling thread into a simulation.
+#[cfg(test)]
+fn write_segment(vote: Vote) -> Vec<u8> {
+    fn expect_success() -> super::DurableCallback {
+        Box::new(|done| done.unwrap())
+    }
+
+    holdfast_core::runtime::simulate(1);
+    let fs = SimFs::new();
+    let wal = open(&fs).unwrap();
+    let id = Position { term: 1, index: 0 };
+
+    wal.save_vote(vote, expect_success()).unwrap();
+    wal.append(vec![LogEntry { id, payload: Payload::Blank }], expect_success()).unwrap();
+    wal.truncate_after(None, expect_success()).unwrap();
+    let payload = Payload::Command(bytes::Bytes::from_static(b"again"));
+    wal.append(vec![LogEntry { id, payload }], expect_success()).unwrap();
+    wal.close();
+
+    holdfast_core::fs::Fs::from(fs).read_file(Path::new(FILE)).unwrap()
 }

@@ -97,16 +97,16 @@ impl WalIndex {
     /// Adds entries to the in-memory WAL index before they are written, and returns the serial
     /// number of the first. Fails unless they follow the last entry without a gap.
     pub(super) fn append(&mut self, entries: &[LogEntry]) -> Result<u64, WalError> {
-        // No real log reaches the maximum index, but a damaged log may claim to.
-        let due = self.next()..u64::MAX;
-        let wrong = entries.iter().enumerate().find_map(|(offset, entry)| {
-            let expected = due.start.saturating_add(offset as u64);
-            let fits = entry.id.index == expected && due.contains(&expected);
-            (!fits).then_some((entry.id.index, expected))
-        });
-        if let Some((index, expected)) = wrong {
-            let problem = format!("entry {index} is appended, but entry {expected} is expected");
-            return Err(WalError::Invalid { problem });
+        // Refuse the maximum index too, because it has no successor. No real log reaches that
+        // index, but a damaged log may claim to.
+        for (offset, entry) in entries.iter().enumerate() {
+            let index = entry.id.index;
+            let expected = self.next().saturating_add(offset as u64);
+            if index != expected || expected == u64::MAX {
+                let problem =
+                    format!("entry {index} is appended, but entry {expected} is expected");
+                return Err(WalError::Invalid { problem });
+            }
         }
 
         let serial = self.serial;
@@ -168,15 +168,17 @@ impl WalIndex {
             return Err(WalError::Invalid { problem });
         }
 
-        while self.next() > keep_next && self.slots.pop_back().is_some() {
+        while self.next() > keep_next && !self.slots.is_empty() {
+            self.slots.pop_back();
             if let Some(entry) = self.cache.pop_back() {
                 self.cache_bytes -= entry.payload.bytes().len();
             }
         }
 
         if self.slots.is_empty() {
-            // An empty index starts after the truncation point only during recovery: see
-            // `begin_after`.
+            // Normally `first` is not after the truncation point, so this changes nothing. During
+            // recovery it can be, because `begin_after` has moved it past the entries of deleted
+            // segments.
             self.first = self.first.min(keep_next);
         }
         self.durable_to = self.durable_to.min(keep_next);
@@ -189,8 +191,12 @@ impl WalIndex {
         }
 
         self.purged = Some(upto);
-        while self.first <= upto.index && self.slots.pop_front().is_some() {
+        while self.first <= upto.index && !self.slots.is_empty() {
+            self.slots.pop_front();
             self.first += 1;
+
+            // The cache holds the newest entries. If it now has more entries than there are slots,
+            // its oldest entry is the one that was just purged.
             if self.cache.len() > self.slots.len()
                 && let Some(entry) = self.cache.pop_front()
             {
@@ -240,9 +246,13 @@ impl WalIndex {
 
     /// Returns the size in bytes of the payloads on disk from index `from` on.
     pub(super) fn payload_bytes(&self, from: u64) -> u64 {
-        let skipped = usize::try_from(from.saturating_sub(self.first)).unwrap_or(usize::MAX);
-        let stored = self.slots.iter().skip(skipped).filter_map(|slot| slot.stored.as_ref());
-        stored.map(|stored| u64::from(stored.length)).sum()
+        let first_slot = usize::try_from(from.saturating_sub(self.first)).unwrap_or(usize::MAX);
+        self.slots
+            .iter()
+            .skip(first_slot)
+            .filter_map(|slot| slot.stored.as_ref())
+            .map(|location| u64::from(location.length))
+            .sum()
     }
 
     /// Returns the checkpoint for a segment that starts now.

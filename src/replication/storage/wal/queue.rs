@@ -118,28 +118,28 @@ impl Shared {
         {
             let mut index = self.index.lock();
             let mut queue = self.queue.lock();
-            // Check again under the lock: the writer may have exited since, and `done` would never
-            // be called.
+            // Check again under the lock. The writer may have exited since the caller's check, and
+            // the job's `done` callback would then never be called.
             if queue.closed {
                 return Err(WalError::Closed);
             }
-            queue.jobs.push_back(change(&mut index)?);
+            let job = change(&mut index)?;
+            queue.jobs.push_back(job);
             drop(queue);
             self.publish_durable(&index);
         }
 
-        match holdfast_core::runtime::simulated_write_delay().filter(|_| self.inline) {
-            Some(delay) => {
-                let shared = Arc::clone(self);
-                tokio::spawn(async move {
-                    tokio::time::sleep(delay).await;
-                    shared.run_pending();
-                });
-            }
-            None if self.inline => self.run_pending(),
-            None => {
-                self.wake.notify_one();
-            }
+        let write_delay = holdfast_core::runtime::simulated_write_delay();
+        if !self.inline {
+            self.wake.notify_one();
+        } else if let Some(delay) = write_delay {
+            let shared = Arc::clone(self);
+            tokio::spawn(async move {
+                tokio::time::sleep(delay).await;
+                shared.run_pending();
+            });
+        } else {
+            self.run_pending();
         }
         Ok(())
     }
@@ -149,21 +149,27 @@ impl Shared {
     /// not inherit the durability of the entries that they replace (I2).
     fn publish_durable(&self, index: &WalIndex) {
         let durable = index.durable();
-        self.durable.send_if_modified(|known| std::mem::replace(known, durable) != durable);
+        self.durable.send_if_modified(|published_index| {
+            let is_changed = *published_index != durable;
+            *published_index = durable;
+            is_changed
+        });
     }
 
     /// Runs the queued jobs on the caller's thread.
     fn run_pending(&self) {
         let mut writer = self.writer.lock();
         let jobs = std::mem::take(&mut self.queue.lock().jobs);
-        if let Some(writer) = writer.as_mut().filter(|_| !jobs.is_empty()) {
-            self.run(writer, jobs);
+        if !jobs.is_empty()
+            && let Some(writer) = writer.as_mut()
+        {
+            self.write_jobs(writer, jobs);
         }
     }
 
     /// The writer thread's loop: processes queued jobs until the log is closed and the queue is
     /// empty.
-    fn work(&self, mut writer: Writer) {
+    fn run_writer(&self, mut writer: Writer) {
         loop {
             let jobs = {
                 let mut queue = self.queue.lock();
@@ -177,7 +183,7 @@ impl Shared {
             };
 
             if !jobs.is_empty() {
-                self.run(&mut writer, jobs);
+                self.write_jobs(&mut writer, jobs);
             } else if self.failure.get().is_none()
                 && let Err(error) = writer.maintain()
             {
@@ -188,7 +194,7 @@ impl Shared {
         self.finish(&mut writer);
     }
 
-    fn run(&self, writer: &mut Writer, mut jobs: VecDeque<Job>) {
+    fn write_jobs(&self, writer: &mut Writer, mut jobs: VecDeque<Job>) {
         while !jobs.is_empty() {
             let mut group = Vec::new();
             let mut bytes = 0;
@@ -233,11 +239,11 @@ impl Shared {
     /// Poisons the log. After a failed write or fsync the contents of the disk are unknown, so
     /// nothing is retried (I1).
     fn poison(&self, error: WalError) -> Arc<WalError> {
-        let error = self.failure.get_or_init(|| {
+        let failure = self.failure.get_or_init(|| {
             tracing::error!(%error, event = "wal.failed", "the log failed; the node stops");
             Arc::new(error)
         });
-        error.clone()
+        Arc::clone(failure)
     }
 
     fn finish(&self, writer: &mut Writer) {
@@ -249,7 +255,7 @@ impl Shared {
     }
 
     pub(super) fn close(&self) {
-        let was_open = !std::mem::replace(&mut self.queue.lock().closed, true);
+        let was_closed = std::mem::replace(&mut self.queue.lock().closed, true);
         self.wake.notify_all();
 
         let thread = self.thread.lock().take();
@@ -259,7 +265,7 @@ impl Shared {
             tracing::error!(event = "wal.writer_panicked", "the log's writer panicked");
         }
 
-        if self.inline && was_open {
+        if self.inline && !was_closed {
             self.run_pending();
             let mut writer = self.writer.lock().take();
             if let Some(writer) = writer.as_mut() {
@@ -275,7 +281,7 @@ pub(super) fn spawn(shared: &Arc<Shared>) -> Result<(), WalError> {
     let worker = shared.clone();
     let thread = std::thread::Builder::new()
         .name("wal".to_owned())
-        .spawn(move || worker.work(writer))
+        .spawn(move || worker.run_writer(writer))
         .map_err(|source| WalError::Io { source })?;
     *shared.thread.lock() = Some(thread);
     Ok(())

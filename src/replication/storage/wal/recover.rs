@@ -9,8 +9,8 @@ use holdfast_core::fs::{Fs, OpenMode};
 use holdfast_state::Position;
 
 use super::format::{
-    BATCH_HEADER_BYTES, FORMAT, FoundBatch, Record, SEGMENT_HEADER_BYTES, batch_at,
-    find_later_batch, records,
+    BATCH_HEADER_BYTES, FORMAT, FoundBatch, LocatedBatch, Record, SEGMENT_HEADER_BYTES,
+    VersionedHeader, batch_at, find_later_batch, records,
 };
 use super::index::WalIndex;
 use super::segment::{EntryLocation, Segment, number_of, path_of, read_header};
@@ -77,9 +77,8 @@ struct LoadedSegment {
 }
 
 pub(super) fn recover(fs: &Fs, dir: &Path, options: &WalOptions) -> Result<Recovered, WalError> {
-    let io = |source| WalError::Io { source };
-    let mut numbers: Vec<u64> =
-        fs.read_dir(dir).map_err(io)?.iter().filter_map(|name| number_of(name)).collect();
+    let names = fs.read_dir(dir).map_err(|source| WalError::Io { source })?;
+    let mut numbers: Vec<u64> = names.iter().filter_map(|name| number_of(name)).collect();
     numbers.sort_unstable();
 
     for pair in numbers.windows(2) {
@@ -111,16 +110,18 @@ pub(super) fn recover(fs: &Fs, dir: &Path, options: &WalOptions) -> Result<Recov
             continue;
         }
 
-        match load(fs, dir, number, &mut buffer)? {
-            Some(loaded) => replay.segment(loaded)?,
+        match load_segment(fs, dir, number, &mut buffer)? {
+            Some(loaded) => replay.replay_segment(loaded)?,
             None => unused.push(path_of(dir, number)),
         }
 
-        if !unused.is_empty()
+        // Unused files may only follow the segments in use. If this segment is in use although an
+        // earlier file looked unused, the earlier file is damaged.
+        if let Some(file) = unused.first()
             && replay.segments.last().is_some_and(|used| used.segment.header.number == number)
         {
             let problem = "its header is damaged, and later segments are in use";
-            let file = unused.first().cloned().unwrap_or_default();
+            let file = file.clone();
             return Err(WalError::Damaged { file, offset: 0, problem: problem.to_owned() });
         }
     }
@@ -135,45 +136,45 @@ fn next_number(number: u64) -> Option<u64> {
 
 /// Reads a segment's contents, or returns `None` if the file was never used. All segments share one
 /// buffer, because allocating fresh memory costs more than the read.
-fn load(
+fn load_segment(
     fs: &Fs,
     dir: &Path,
     number: u64,
     buffer: &mut BytesMut,
 ) -> Result<Option<LoadedSegment>, WalError> {
-    let io = |source| WalError::Io { source };
+    let io_error = |source| WalError::Io { source };
     let path = path_of(dir, number);
-    let file = fs.open(&path, OpenMode::ReadWrite).map_err(io)?;
-    let damaged = |problem: &str| WalError::Damaged {
+    let file = fs.open(&path, OpenMode::ReadWrite).map_err(io_error)?;
+    let damaged_error = |problem: &str| WalError::Damaged {
         file: path.clone(),
         offset: 0,
         problem: problem.to_owned(),
     };
 
-    let length = u32::try_from(file.len().map_err(io)?)
+    let length = u32::try_from(file.len().map_err(io_error)?)
         .ok()
         .and_then(|length| usize::try_from(length).ok())
-        .ok_or_else(|| damaged("it is longer than any segment"))?;
+        .ok_or_else(|| damaged_error("it is longer than any segment"))?;
 
     buffer.resize(length, 0);
-    file.read_at(buffer, 0).map_err(io)?;
+    file.read_at(buffer, 0).map_err(io_error)?;
     let bytes = buffer.split().freeze();
 
     match read_header(&bytes) {
-        Ok((_, format)) if format > FORMAT => {
+        Ok(VersionedHeader { format, .. }) if format > FORMAT => {
             Err(WalError::NewerFormat { file: path, version: format, known: FORMAT })
         }
-        Ok((header, _)) if header.number == number => {
+        Ok(VersionedHeader { header, .. }) if header.number == number => {
             let segment = Arc::new(Segment { header, file, path });
             Ok(Some(LoadedSegment { segment, bytes }))
         }
-        Ok(_) => Err(damaged("its header is another segment's")),
+        Ok(_) => Err(damaged_error("its header is another segment's")),
         // The header is durable before the first batch is written. So a file without a valid header
         // was either never used or, if it contains data, has a damaged header.
         Err(problem) => {
             let has_data =
                 bytes.get(SEGMENT_HEADER_BYTES..).unwrap_or_default().iter().any(|byte| *byte != 0);
-            if has_data { Err(damaged(problem)) } else { Ok(None) }
+            if has_data { Err(damaged_error(problem)) } else { Ok(None) }
         }
     }
 }
@@ -182,9 +183,9 @@ fn load(
 /// `expected` is missing.
 ///
 /// Batches are written in order, each where the previous one ended, and a segment is never reused.
-/// So a torn tail cannot explain an older batch at a later offset either. The only explanation is a
-/// misdirected write or read by the disk. Other data may have been misdirected too, so nothing may
-/// be acknowledged ahead of that batch.
+/// A torn tail therefore cannot explain an older batch at a later offset. The only explanation is
+/// that the disk has written or read the wrong location. It may have done the same with other data,
+/// so the log must not be used further.
 fn describe_misplaced_batch(expected: u64, found: u64, offset: usize) -> String {
     if found >= expected {
         format!("batch {expected} is damaged: a later batch is at offset {offset}")
@@ -238,7 +239,7 @@ impl Replay {
     }
 
     /// Replays one segment up to the last batch that follows without a gap.
-    fn segment(&mut self, loaded: LoadedSegment) -> Result<(), WalError> {
+    fn replay_segment(&mut self, loaded: LoadedSegment) -> Result<(), WalError> {
         let LoadedSegment { segment, bytes } = loaded;
         let salt = segment.header.salt;
         let mut used = UsedSegment::empty(segment.clone());
@@ -252,31 +253,36 @@ impl Replay {
                 return Err(self.damaged_before(&segment, offset, &problem));
             }
 
-            self.batch(&mut used, &bytes, offset, batch)?;
+            self.replay_batch(&mut used, &bytes, offset, batch)?;
             let Some(next) = next_number(expected) else {
                 return Err(segment.damaged(offset as u64, "no batch can have this number"));
             };
             self.next_batch = Some(next);
-            last = Some((offset, batch.total));
+            last = Some(LocatedBatch { offset, batch });
             offset = offset.saturating_add(batch.total);
             used.end = offset as u64;
         }
 
-        if let Some((start, length)) = last {
-            let end = start.saturating_add(length).min(bytes.len());
+        if let Some(LocatedBatch { offset: start, batch }) = last {
+            let end = start.saturating_add(batch.total).min(bytes.len());
+
+            // The range is always valid, because a batch was read at `start` and `end` is clamped.
             let bytes = Bytes::copy_from_slice(bytes.get(start..end).unwrap_or_default());
             self.last_batch = Some(LastBatch { offset: start as u64, bytes });
         }
 
-        if let Some((later_offset, later)) = find_later_batch(&bytes, offset, salt) {
+        if let Some(later) = find_later_batch(&bytes, offset, salt) {
             if self.stop_at_damage {
                 self.segments.push(used);
                 self.stopped = true;
                 return Ok(());
             }
 
-            let problem =
-                describe_misplaced_batch(self.next_batch.unwrap_or(0), later.number, later_offset);
+            let problem = describe_misplaced_batch(
+                self.next_batch.unwrap_or(0),
+                later.batch.number,
+                later.offset,
+            );
             return Err(segment.damaged(offset as u64, problem));
         }
 
@@ -291,7 +297,9 @@ impl Replay {
 
         used.torn_bytes = len_without_trailing_zeros(bytes.get(offset..).unwrap_or_default());
         let is_torn = used.torn_bytes > 0;
-        // A torn tail in a segment that has a successor was already reported when it occurred.
+        // Report only the torn tail of the last segment that has contents. A torn tail in an
+        // earlier segment was already reported when it occurred, so each later segment replaces
+        // `self.torn`.
         if is_torn || offset > SEGMENT_HEADER_BYTES {
             self.torn =
                 is_torn.then(|| TornTail { file: segment.path.clone(), offset: offset as u64 });
@@ -311,15 +319,17 @@ impl Replay {
     /// Builds the error for a gap in the batch numbers. The gap is detected at the later batch, but
     /// the damage is where the earlier batch ended.
     fn damaged_before(&self, segment: &Segment, offset: usize, problem: &str) -> WalError {
-        match self.segments.last().filter(|_| offset == SEGMENT_HEADER_BYTES) {
-            Some(before) => {
-                before.segment.damaged(before.end, format!("{problem} in the next segment"))
-            }
-            None => segment.damaged(offset as u64, problem),
+        if offset == SEGMENT_HEADER_BYTES
+            && let Some(previous) = self.segments.last()
+        {
+            return previous
+                .segment
+                .damaged(previous.end, format!("{problem} in the next segment"));
         }
+        segment.damaged(offset as u64, problem)
     }
 
-    fn batch(
+    fn replay_batch(
         &mut self,
         used: &mut UsedSegment,
         bytes: &Bytes,
@@ -333,13 +343,13 @@ impl Replay {
 
         for located in located_records {
             let record_offset = start.saturating_add(located.offset);
-            self.record(used, record_offset, located.record)
+            self.replay_record(used, record_offset, located.record)
                 .map_err(|problem| used.segment.damaged(record_offset as u64, problem))?;
         }
         Ok(())
     }
 
-    fn record(
+    fn replay_record(
         &mut self,
         used: &mut UsedSegment,
         record_offset: usize,
@@ -352,11 +362,11 @@ impl Replay {
                     .map_err(|_| "the segment is too long".to_owned())?;
                 let length = u32::try_from(entry.payload.bytes().len())
                     .map_err(|_| "the entry is too long".to_owned())?;
-                let stored = EntryLocation { segment: used.segment.clone(), offset, length };
+                let location = EntryLocation { segment: used.segment.clone(), offset, length };
                 // The payload is a slice of the whole segment. Copying it allows the segment's
                 // buffer to be freed.
                 entry.payload.detach();
-                self.index.restore(entry, stored)
+                self.index.restore(entry, location)
             }
             Record::Vote(vote) => {
                 self.index.vote = Some(vote);
@@ -374,11 +384,11 @@ impl Replay {
             }
             Record::Last(last, highest) => {
                 if self.segments.is_empty() {
-                    // The earlier entries were in segments that have been deleted. By the end of
-                    // the replay they must have been purged.
-                    if let Some(last) = last.filter(|last| {
-                        self.index.last().is_none_or(|known| known.index < last.index)
-                    }) {
+                    // This is the oldest segment, so the entries up to `last` were in segments that
+                    // have been deleted. `finish` checks that those entries were purged.
+                    if let Some(last) = last
+                        && self.index.last().is_none_or(|indexed| indexed.index < last.index)
+                    {
                         self.index.begin_after(last);
                     }
                     self.removed_highest = Some(highest);
@@ -400,8 +410,8 @@ impl Replay {
         unused: Vec<PathBuf>,
     ) -> Result<Recovered, WalError> {
         let purged = self.index.purged().map(|purged| purged.index);
-        if let Some(missing) =
-            self.removed_highest.filter(|highest| purged.is_none_or(|purged| purged < *highest))
+        if let Some(missing) = self.removed_highest
+            && purged.is_none_or(|purged| purged < missing)
         {
             let first = self.segments.first().map_or(0, |used| used.segment.header.number);
             let problem =
@@ -413,8 +423,9 @@ impl Replay {
             });
         }
 
-        // A committed position that was saved while its entry was about to be replaced would make
-        // the old entry appear committed.
+        // Keep the committed position only if the log contains exactly that entry. The position may
+        // have been saved while the entry at its index was about to be replaced, and would then
+        // make the old entry appear committed.
         self.index.committed =
             self.index.committed.filter(|position| self.index.contains(*position));
 

@@ -7,7 +7,10 @@ use bytes::Bytes;
 use holdfast_core::fs::{File, Fs, OpenMode};
 use holdfast_state::Position;
 
-use super::format::{RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader, record_at};
+use super::format::{
+    RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader, SizedRecord, VersionedHeader,
+    record_at,
+};
 use super::types::{LogEntry, WalError};
 
 /// An open WAL segment file, with its header and path.
@@ -38,23 +41,23 @@ impl Segment {
         bytes: u64,
     ) -> Result<Self, WalError> {
         let path = path_of(dir, header.number);
-        let io = |source| WalError::Io { source };
-        if fs.exists(&path).map_err(io)? {
+        let io_error = |source| WalError::Io { source };
+        if fs.exists(&path).map_err(io_error)? {
             // The file is left over from a failed attempt and was never used.
-            fs.remove_file(&path).map_err(io)?;
+            fs.remove_file(&path).map_err(io_error)?;
         }
 
-        let file = fs.open(&path, OpenMode::CreateNew).map_err(io)?;
-        let prepared = file
+        let file = fs.open(&path, OpenMode::CreateNew).map_err(io_error)?;
+        let result = file
             .allocate(bytes)
             .and_then(|()| file.write_at(&header.encode(), 0))
             .and_then(|()| file.sync_all())
             .and_then(|()| fs.sync_dir(dir));
-        match prepared {
+        match result {
             Ok(()) => Ok(Self { header, file, path }),
             Err(source) => {
-                // On a full disk the space has to be released. The first error is the one to
-                // report.
+                // Delete the file, so that a full disk gets its space back. A failure to delete it
+                // is ignored, because the original error is the one to report.
                 drop(fs.remove_file(&path));
                 let is_full = matches!(
                     source.kind(),
@@ -99,34 +102,34 @@ impl EntrySource {
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Memory(entry) => entry.payload.bytes().len(),
-            Self::Disk(stored, _) => usize::try_from(stored.length).unwrap_or(usize::MAX),
+            Self::Disk(location, _) => usize::try_from(location.length).unwrap_or(usize::MAX),
         }
     }
 }
 
 /// Returns a log entry from the cache, or reads it from its segment and verifies it.
 pub(super) fn load(source: EntrySource) -> Result<LogEntry, WalError> {
-    let (stored, id) = match source {
+    let (location, id) = match source {
         EntrySource::Memory(entry) => return Ok(entry),
-        EntrySource::Disk(stored, id) => (stored, id),
+        EntrySource::Disk(location, id) => (location, id),
     };
 
     let length =
-        RECORD_HEADER_BYTES.saturating_add(usize::try_from(stored.length).unwrap_or(usize::MAX));
+        RECORD_HEADER_BYTES.saturating_add(usize::try_from(location.length).unwrap_or(usize::MAX));
     let mut bytes = vec![0; length];
-    let offset = u64::from(stored.offset);
-    stored.segment.file.read_at(&mut bytes, offset).map_err(|source| WalError::Io { source })?;
+    let offset = u64::from(location.offset);
+    location.segment.file.read_at(&mut bytes, offset).map_err(|source| WalError::Io { source })?;
 
     match record_at(&Bytes::from(bytes)) {
-        Ok((Record::Entry(entry), _)) if entry.id == id => Ok(entry),
-        Ok(_) => Err(stored
+        Ok(SizedRecord { record: Record::Entry(entry), .. }) if entry.id == id => Ok(entry),
+        Ok(_) => Err(location
             .segment
             .damaged(offset, "found another record instead of the expected entry")),
-        Err(problem) => Err(stored.segment.damaged(offset, problem)),
+        Err(problem) => Err(location.segment.damaged(offset, problem)),
     }
 }
 
 /// Decodes a segment's header, or returns a description of the damage.
-pub(super) fn read_header(bytes: &[u8]) -> Result<(SegmentHeader, u32), &'static str> {
+pub(super) fn read_header(bytes: &[u8]) -> Result<VersionedHeader, &'static str> {
     SegmentHeader::decode(bytes.get(..SEGMENT_HEADER_BYTES).unwrap_or(bytes))
 }

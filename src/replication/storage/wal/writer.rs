@@ -32,7 +32,7 @@ const MAX_ZERO_AHEAD_BYTES: u64 = 256 * 1024;
 fn sync(file: &File) -> std::io::Result<()> {
     match file.sync_data() {
         Err(_) if bug_injection::is(InjectedBug::FsyncAgain) => file.sync_data(),
-        synced => synced,
+        result => result,
     }
 }
 
@@ -45,6 +45,8 @@ fn zero_ahead(file: &File, batch: Range<u64>, step: u64) -> std::io::Result<()> 
     }
 
     let end = (batch.end / step + 1).saturating_mul(step).min(file.len()?);
+
+    // The conversion cannot fail, because the count is at most `step`.
     let zeros = usize::try_from(end.saturating_sub(batch.end)).unwrap_or_default();
     file.write_at(&vec![0; zeros], batch.end)
 }
@@ -93,36 +95,39 @@ impl Writer {
         recovered: Recovered,
         counters: Arc<Counters>,
     ) -> Result<(Self, SharedIndex), WalError> {
-        let io = |source| WalError::Io { source };
+        let io_error = |source| WalError::Io { source };
 
         // Delete from the last file downwards and sync after each, because a power cut must not
         // leave a gap in the numbers.
         for path in recovered.unused.iter().rev() {
-            fs.remove_file(path).map_err(io)?;
-            fs.sync_dir(dir).map_err(io)?;
+            fs.remove_file(path).map_err(io_error)?;
+            fs.sync_dir(dir).map_err(io_error)?;
         }
 
         // If the process died but the machine did not, the last batch may exist only in the page
-        // cache. After a failed fsync the kernel considers such bytes written, so only rewriting
-        // them makes them durable.
+        // cache. If its fsync failed, the kernel even considers it written and a new fsync would
+        // skip it. Writing the batch again ensures that it becomes durable.
         if let Some(used) = recovered.segments.last() {
             if let Some(LastBatch { offset, bytes }) = &recovered.last_batch {
-                used.segment.file.write_at(bytes, *offset).map_err(io)?;
+                used.segment.file.write_at(bytes, *offset).map_err(io_error)?;
             }
 
             // The remains of a torn tail would be reported at every start until they are
             // overwritten. The next torn tail is also easier to recognise among zeros.
             if used.torn_bytes > 0 {
-                used.segment.file.write_at(&vec![0; used.torn_bytes], used.end).map_err(io)?;
+                used.segment
+                    .file
+                    .write_at(&vec![0; used.torn_bytes], used.end)
+                    .map_err(io_error)?;
             }
 
-            used.segment.file.sync_all().map_err(io)?;
-            fs.sync_dir(dir).map_err(io)?;
+            used.segment.file.sync_all().map_err(io_error)?;
+            fs.sync_dir(dir).map_err(io_error)?;
         }
 
         let Checkpoint { vote, committed, purged } = recovered.index.checkpoint();
         let last = recovered.index.last();
-        let removed = recovered.unused.len() as u64;
+        let removed_segments = recovered.unused.len() as u64;
         let disk: u64 =
             recovered.segments.iter().map(|used| used.end - SEGMENT_HEADER_BYTES as u64).sum();
         counters.disk.store(disk, Ordering::Relaxed);
@@ -138,7 +143,7 @@ impl Writer {
             counters,
             segments: recovered.segments.into(),
             reserve: None,
-            next_segment: recovered.next_segment - removed,
+            next_segment: recovered.next_segment - removed_segments,
             next_batch: recovered.next_batch,
             space_checked_at: Instant::now(),
             builder: BatchBuilder::new(),
@@ -146,14 +151,14 @@ impl Writer {
         };
 
         if writer.segments.is_empty() {
-            let segment = writer.create()?;
+            let segment = writer.create_segment()?;
             writer.segments.push_back(UsedSegment::empty(Arc::new(segment)));
         }
         writer.check_disk_space()?;
         Ok((writer, index))
     }
 
-    fn create(&mut self) -> Result<Segment, WalError> {
+    fn create_segment(&mut self) -> Result<Segment, WalError> {
         let length = self.segment_bytes;
         let header = SegmentHeader {
             number: self.next_segment,
@@ -174,9 +179,10 @@ impl Writer {
         self.space_checked_at = Instant::now();
         let mut free = self.fs.available_bytes(&self.dir).unwrap_or(0);
 
-        // Do not keep retrying on a full disk: each attempt would create and delete a segment.
+        // Try to create the reserve only if the disk appears to have space for it. On a full disk,
+        // every check would otherwise create and delete a segment.
         if self.reserve.is_none() && free >= self.segment_bytes {
-            match self.create() {
+            match self.create_segment() {
                 Ok(segment) => self.reserve = Some(segment),
                 Err(error @ WalError::Full { .. }) => {
                     tracing::warn!(
@@ -191,7 +197,8 @@ impl Writer {
         }
 
         let is_low = self.reserve.is_none() || free < self.segment_bytes;
-        if self.counters.low.swap(is_low, Ordering::Relaxed) != is_low {
+        let was_low = self.counters.low.swap(is_low, Ordering::Relaxed);
+        if was_low != is_low {
             if is_low {
                 tracing::warn!(
                     free_bytes = free,
@@ -215,41 +222,46 @@ impl Writer {
         let mut builder = std::mem::replace(&mut self.builder, BatchBuilder::new());
         builder.clear();
 
-        let before = self.state;
-        let placed = self.fill(&mut builder, group, committed);
-        let result = self.write_batch(&mut builder, &placed, before);
+        let prior_state = self.state;
+        let batched_entries = self.fill_batch(&mut builder, group, committed);
+        let result = self.write_batch(&mut builder, &batched_entries, prior_state);
 
         self.builder = builder;
         result
     }
 
-    fn fill(
+    fn fill_batch(
         &mut self,
         builder: &mut BatchBuilder,
         group: &[Job],
         committed: Option<Position>,
     ) -> Vec<BatchedEntry> {
-        let mut placed = Vec::new();
+        let mut batched_entries = Vec::new();
         for job in group {
             match job {
                 Job::Append { entries, serial, .. } => {
                     for (entry, serial) in entries.iter().zip(*serial..) {
-                        let offset = builder.entry(entry);
+                        let offset = builder.push_entry(entry);
                         let length = entry.payload.bytes().len();
-                        placed.push(BatchedEntry { index: entry.id.index, serial, offset, length });
+                        batched_entries.push(BatchedEntry {
+                            index: entry.id.index,
+                            serial,
+                            offset,
+                            length,
+                        });
                         self.state.last = Some(entry.id);
                     }
                 }
                 Job::Vote { vote, .. } => {
-                    builder.vote(vote);
+                    builder.push_vote(vote);
                     self.state.vote = Some(*vote);
                 }
                 Job::Truncate { last, .. } => {
-                    builder.truncate_after(*last);
+                    builder.push_truncate_after(*last);
                     self.state.last = last.or(self.state.purged);
                 }
                 Job::Purge { upto, .. } => {
-                    builder.purge(*upto);
+                    builder.push_purge(*upto);
                     self.state.purged = self.state.purged.max(Some(*upto));
                     self.state.last = self
                         .state
@@ -262,45 +274,49 @@ impl Writer {
 
         // Never record a committed position beyond the written entries: without its entry it would
         // be useless.
-        let covered = committed
-            .filter(|position| self.state.last.is_some_and(|last| position.index <= last.index));
-        if let Some(position) = covered.filter(|position| Some(*position) != self.state.committed) {
-            builder.committed(position);
+        if let Some(position) = committed
+            && self.state.last.is_some_and(|last| position.index <= last.index)
+            && committed != self.state.committed
+        {
+            builder.push_committed(position);
             self.state.committed = Some(position);
         }
-        placed
+        batched_entries
     }
 
-    /// Writes and syncs one batch. `before` is the state without this batch: if a new segment is
-    /// needed, it starts with that state, followed by the batch.
+    /// Writes and syncs one batch. `prior_state` is the state without this batch: if a new segment
+    /// is needed, it starts with that state, followed by the batch.
     fn write_batch(
         &mut self,
         builder: &mut BatchBuilder,
-        placed: &[BatchedEntry],
-        before: WrittenState,
+        batched_entries: &[BatchedEntry],
+        prior_state: WrittenState,
     ) -> Result<(), WalError> {
-        let needed = builder.bytes();
-        if !self.fits(needed) {
-            self.roll(needed, before)?;
+        let needed_bytes = builder.bytes();
+        if !self.fits(needed_bytes) {
+            self.start_next_segment(needed_bytes, prior_state)?;
         }
 
         let Some(used) = self.segments.back_mut() else { return Err(WalError::Closed) };
         let start = used.end;
         let batch = builder.finish(self.next_batch, used.segment.header.salt);
-        let io = |source| WalError::Io { source };
-        used.segment.file.write_at(batch, start).map_err(io)?;
+        let io_error = |source| WalError::Io { source };
+        used.segment.file.write_at(batch, start).map_err(io_error)?;
 
-        // A copy-on-write file system gains nothing from the zeros, and they would use up the
-        // reserve there (I9).
+        // Do not write zeros ahead while space is low. On a copy-on-write file system they gain
+        // nothing, and would use up the space that is reserved for votes (I9).
         if self.counters.space() == Space::Plenty {
             let step = MAX_ZERO_AHEAD_BYTES.min(self.segment_bytes / 4);
-            zero_ahead(&used.segment.file, start..start + batch.len() as u64, step).map_err(io)?;
+            zero_ahead(&used.segment.file, start..start + batch.len() as u64, step)
+                .map_err(io_error)?;
         }
 
-        let unsynced = bug_injection::is(InjectedBug::LogUnsynced) && !placed.is_empty()
-            || bug_injection::is(InjectedBug::VoteUnsynced) && self.state.vote != before.vote;
-        if !unsynced {
-            sync(&used.segment.file).map_err(io)?;
+        let skips_log_sync =
+            bug_injection::is(InjectedBug::LogUnsynced) && !batched_entries.is_empty();
+        let skips_vote_sync =
+            bug_injection::is(InjectedBug::VoteUnsynced) && self.state.vote != prior_state.vote;
+        if !skips_log_sync && !skips_vote_sync {
+            sync(&used.segment.file).map_err(io_error)?;
         }
 
         used.end += batch.len() as u64;
@@ -310,7 +326,7 @@ impl Writer {
         self.counters.disk.fetch_add(batch.len() as u64, Ordering::Relaxed);
 
         let mut index = self.index.lock();
-        for entry in placed {
+        for entry in batched_entries {
             used.highest = used.highest.max(Some(entry.index));
             let offset =
                 u32::try_from(start.saturating_add(entry.offset as u64)).unwrap_or(u32::MAX);
@@ -324,29 +340,40 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns true if `needed` bytes fit into the current segment. Does not stat the file, because
-    /// after each stat Linux gives the next write a new timestamp that has to be stored.
+    /// Returns true if `needed` bytes fit into the current segment. Uses the length in the header
+    /// instead of a stat of the file: after each stat, Linux gives the next write a new timestamp,
+    /// which then has to be stored too.
     fn fits(&self, needed: u64) -> bool {
-        let has_space =
-            |used: &UsedSegment| used.end.saturating_add(needed) <= used.segment.header.length;
-        self.segments.back().is_some_and(has_space)
+        self.segments.back().is_some_and(|used: &UsedSegment| {
+            used.end.saturating_add(needed) <= used.segment.header.length
+        })
     }
 
     /// Starts the next segment with a checkpoint, so that older segments can be deleted whole.
-    fn roll(&mut self, needed: u64, before: WrittenState) -> Result<(), WalError> {
+    fn start_next_segment(
+        &mut self,
+        needed: u64,
+        prior_state: WrittenState,
+    ) -> Result<(), WalError> {
         let segment = match self.reserve.take() {
             Some(segment) => segment,
-            None => self.create()?,
+            None => self.create_segment()?,
         };
-        let io = |source| WalError::Io { source };
+        let io_error = |source| WalError::Io { source };
 
         let mut checkpoint = BatchBuilder::new();
-        before.vote.iter().for_each(|vote| checkpoint.vote(vote));
-        before.committed.iter().for_each(|position| checkpoint.committed(*position));
-        before.purged.iter().for_each(|position| checkpoint.purge(*position));
+        if let Some(vote) = &prior_state.vote {
+            checkpoint.push_vote(vote);
+        }
+        if let Some(position) = prior_state.committed {
+            checkpoint.push_committed(position);
+        }
+        if let Some(position) = prior_state.purged {
+            checkpoint.push_purge(position);
+        }
         let highest = self.segments.iter().filter_map(|used| used.highest).max();
         if let Some(highest) = highest {
-            checkpoint.last(before.last, highest);
+            checkpoint.push_last(prior_state.last, highest);
         }
 
         let required_bytes =
@@ -356,14 +383,14 @@ impl Writer {
             return Err(WalError::Invalid { problem });
         }
 
-        if required_bytes > segment.file.len().map_err(io)? {
-            segment.file.allocate(required_bytes).map_err(io)?;
-            segment.file.sync_all().map_err(io)?;
+        if required_bytes > segment.file.len().map_err(io_error)? {
+            segment.file.allocate(required_bytes).map_err(io_error)?;
+            segment.file.sync_all().map_err(io_error)?;
         }
 
         self.segments.push_back(UsedSegment::empty(Arc::new(segment)));
         if !checkpoint.is_empty() {
-            self.write_batch(&mut checkpoint, &[], before)?;
+            self.write_batch(&mut checkpoint, &[], prior_state)?;
         }
         Ok(())
     }
@@ -377,19 +404,19 @@ impl Writer {
         }
 
         let Some(purged) = self.state.purged else { return Ok(()) };
-        let io = |source| WalError::Io { source };
+        let io_error = |source| WalError::Io { source };
         if self.segments.len() > 1
             && let Some(oldest) = self.segments.front()
             && oldest.highest.is_none_or(|highest| highest <= purged.index)
         {
-            self.fs.remove_file(&oldest.segment.path).map_err(io)?;
+            self.fs.remove_file(&oldest.segment.path).map_err(io_error)?;
             let bytes = oldest.end - SEGMENT_HEADER_BYTES as u64;
             let disk = self.counters.disk.load(Ordering::Relaxed);
             self.counters.disk.store(disk.saturating_sub(bytes), Ordering::Relaxed);
             self.segments.pop_front();
 
             // Sync after each deletion, because a power cut must not leave a gap in the numbers.
-            self.fs.sync_dir(&self.dir).map_err(io)?;
+            self.fs.sync_dir(&self.dir).map_err(io_error)?;
         }
         Ok(())
     }
@@ -398,9 +425,8 @@ impl Writer {
     /// mistaken for a torn tail.
     pub(super) fn close(&mut self) -> Result<(), WalError> {
         let mut builder = BatchBuilder::new();
-        builder.closed();
-        let before = self.state;
-        self.write_batch(&mut builder, &[], before)
+        builder.push_closed();
+        self.write_batch(&mut builder, &[], self.state)
     }
 }
 

@@ -81,9 +81,8 @@ impl PartitionId {
     /// is not partitioned.
     pub(super) fn of(key: &[u8]) -> Option<(Self, &[u8])> {
         let (tag, rest) = key.split_first()?;
-        let mut tables = (0..).zip(PARTITIONED_TABLES);
         let (number, TableLayout { table, max_key_bytes, block_records }) =
-            tables.find(|(_, layout)| layout.table.tag() == *tag)?;
+            (0..).zip(PARTITIONED_TABLES).find(|(_, layout)| layout.table.tag() == *tag)?;
 
         let first = rest.first().copied().unwrap_or_default();
         let slot = number * PARTITIONS_PER_TABLE + usize::from(first);
@@ -91,10 +90,10 @@ impl PartitionId {
     }
 
     pub(super) fn all() -> impl Iterator<Item = Self> {
-        let prefixes = PARTITIONED_TABLES
+        PARTITIONED_TABLES
             .into_iter()
-            .flat_map(|layout| (0..=u8::MAX).map(move |first| [layout.table.tag(), first]));
-        prefixes.filter_map(|prefix| Self::of(&prefix).map(|(id, _)| id))
+            .flat_map(|layout| (0..=u8::MAX).map(move |first| [layout.table.tag(), first]))
+            .filter_map(|prefix| Self::of(&prefix).map(|(id, _)| id))
     }
 
     /// Returns the engine key of the partition's block with this number.
@@ -121,8 +120,9 @@ impl PartitionId {
         segment: u32,
         stored: &Bytes,
     ) -> Result<KeyListSegment, EngineError> {
-        let keys = payload(&self.list_key(segment), stored).and_then(decode_segment);
-        keys.ok_or_else(|| self.damaged("a segment of its key list is missing or can't be decoded"))
+        payload(&self.list_key(segment), stored)
+            .and_then(decode_segment)
+            .ok_or_else(|| self.damaged("a segment of its key list is missing or can't be decoded"))
     }
 
     /// Returns the engine write that stores a key list segment.
@@ -146,8 +146,8 @@ impl PartitionId {
 
     /// Decodes the records of a block, by their offsets in the block.
     pub(super) fn records(self, stored: Option<Bytes>) -> Result<Block, EngineError> {
-        let records = pack::decode(self.table, 0, &stored.unwrap_or_default());
-        records.map_err(|_| self.damaged("a block can't be decoded"))
+        pack::decode(self.table, 0, &stored.unwrap_or_default())
+            .map_err(|_| self.damaged("a block can't be decoded"))
     }
 
     /// Returns the key and value of the record with this number, if its `block` has it.
@@ -156,15 +156,16 @@ impl PartitionId {
         number: u32,
         block: &Bytes,
     ) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        let record = pack::find(self.table, (number % self.block_records).into(), block);
-        let record = record.map_err(|_| self.damaged("a block can't be decoded"))?;
+        let record = pack::find(self.table, (number % self.block_records).into(), block)
+            .map_err(|_| self.damaged("a block can't be decoded"))?;
         record.map(|record| self.unpack(&record)).transpose()
     }
 
     /// Splits a stored record into its key and value.
     pub(super) fn unpack(self, stored: &Bytes) -> Result<(Bytes, Bytes), EngineError> {
-        let end = stored.first().map(|length| 1 + usize::from(*length));
-        let end = end
+        let end = stored
+            .first()
+            .map(|length| 1 + usize::from(*length))
             .filter(|end| *end <= stored.len())
             .ok_or_else(|| self.damaged("a record is truncated"))?;
         Ok((stored.slice(1..end), stored.slice(end..)))

@@ -34,30 +34,37 @@ impl<W: Write> Write for ChecksumWriter<W> {
     }
 }
 
-/// Writes a batch in the value log's format. Returns the offset of each value within the batch, and
-/// the length of the batch.
+/// The positions within a batch that has been written.
+pub(in crate::storage::state_store) struct BatchLayout {
+    /// The offset of each value from the start of the batch.
+    pub(super) value_offsets: Vec<u64>,
+    /// The length of the batch in bytes.
+    pub(super) length: u64,
+}
+
+/// Writes a batch in the value log's format.
 pub(in crate::storage::state_store) fn write(
     output: impl Write,
     writes: &[EngineWrite],
-) -> io::Result<(Vec<u64>, u64)> {
+) -> io::Result<BatchLayout> {
     let checksummed = ChecksumWriter { inner: output, length: 0, sum: 0 };
     let mut out = BufWriter::with_capacity(1 << 18, checksummed);
     out.write_all(MAGIC)?;
     out.write_all(&(writes.len() as u64).to_le_bytes())?;
 
-    let mut offsets = Vec::with_capacity(writes.len());
+    let mut value_offsets = Vec::with_capacity(writes.len());
     for (key, value) in writes {
         out.write_all(&[u8::from(value.is_some())])?;
         out.write_all(&length(key.len())?.to_le_bytes())?;
         out.write_all(&length(value.as_ref().map_or(0, Bytes::len))?.to_le_bytes())?;
         out.write_all(key)?;
-        offsets.push(out.get_ref().length + out.buffer().len() as u64);
+        value_offsets.push(out.get_ref().length + out.buffer().len() as u64);
         out.write_all(value.as_deref().unwrap_or_default())?;
     }
 
     let mut out = out.into_inner()?;
     out.write_all(&out.sum.to_le_bytes())?;
-    Ok((offsets, out.length))
+    Ok(BatchLayout { value_offsets, length: out.length })
 }
 
 /// Removes and decodes the batch at the start of `bytes`. Returns `None`, consuming nothing, if no
@@ -101,7 +108,9 @@ mod tests {
         let writes: Vec<EngineWrite> =
             vec![("a".into(), Some("1".into())), ("b".into(), None), ("c".into(), Some("".into()))];
         let mut whole = Vec::new();
-        assert_eq!(write(&mut whole, &writes).unwrap(), (vec![26, 37, 47], 51));
+        let layout = write(&mut whole, &writes).unwrap();
+        assert_eq!(layout.value_offsets, [26, 37, 47]);
+        assert_eq!(layout.length, 51);
 
         let mut and_more = Bytes::from([&whole[..], b"more"].concat());
         assert_eq!((take(&mut and_more), &and_more[..]), (Some(writes), &b"more"[..]));

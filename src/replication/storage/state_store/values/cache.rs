@@ -1,5 +1,5 @@
-//! A cache of the values read since the last flush. A scan of a partition in key order reads each
-//! block once for every record in it.
+//! A cache of the values read since the last flush. Without it, a scan of a partition in key order
+//! would read each block once for every record in it.
 
 use std::collections::BTreeMap;
 

@@ -17,8 +17,8 @@ use rustix::fs::{Advice, fadvise};
 use super::batch;
 use crate::storage::state_store::engine::EngineWrite;
 
-/// Maximum distance in bytes between two values that are read together. It leaves room for the
-/// header and the key of the second.
+/// Maximum distance in bytes between two values that are read together. Consecutive values are
+/// separated by the second value's change header and key, which must fit into this gap.
 const MAX_GAP_BYTES: usize = 128;
 
 /// A position in the value log.
@@ -52,10 +52,20 @@ pub(super) struct Pointer {
     sum: u32,
 }
 
-/// Returns the start and the length in bytes of the part of a file that holds adjacent values.
-fn extent(adjacent: &[Pointer]) -> (ValueLogOffset, usize) {
-    let ends = adjacent.first().zip(adjacent.last());
-    ends.map(|(first, last)| (first.at, last.end() - first.at.offset as usize)).unwrap_or_default()
+/// A contiguous part of one value log file.
+#[derive(Default)]
+struct Extent {
+    start: ValueLogOffset,
+    /// The length in bytes.
+    length: usize,
+}
+
+/// Returns the part of a file that holds adjacent values.
+fn extent(adjacent: &[Pointer]) -> Extent {
+    let (Some(first), Some(last)) = (adjacent.first(), adjacent.last()) else {
+        return Extent::default();
+    };
+    Extent { start: first.at, length: last.end() - first.at.offset as usize }
 }
 
 impl Pointer {
@@ -78,12 +88,17 @@ impl Pointer {
         bytes.into()
     }
 
-    pub(super) fn decode(mut bytes: &[u8]) -> io::Result<Self> {
-        let mut read = || {
-            let at = ValueLogOffset::decode(&mut bytes)?;
-            Some(Self { at, length: bytes.try_get_u32().ok()?, sum: bytes.try_get_u32().ok()? })
-        };
-        read().ok_or_else(|| io::Error::other("a value pointer is truncated"))
+    pub(super) fn decode(bytes: &[u8]) -> io::Result<Self> {
+        Self::decode_fields(bytes).ok_or_else(|| io::Error::other("a value pointer is truncated"))
+    }
+
+    /// Decodes a pointer, or returns `None` if `bytes` is too short.
+    fn decode_fields(mut bytes: &[u8]) -> Option<Self> {
+        Some(Self {
+            at: ValueLogOffset::decode(&mut bytes)?,
+            length: bytes.try_get_u32().ok()?,
+            sum: bytes.try_get_u32().ok()?,
+        })
     }
 }
 
@@ -100,14 +115,13 @@ impl Files {
         let files = Self { dir: dir.join("values"), open: RwLock::default() };
         if !files.dir.exists() {
             fs::create_dir(&files.dir)?;
-            [dir, holdfast_core::fs::parent(dir)]
-                .iter()
-                .try_for_each(|dir| File::open(dir)?.sync_all())?;
+            File::open(dir)?.sync_all()?;
+            File::open(holdfast_core::fs::parent(dir))?.sync_all()?;
         }
 
         for entry in fs::read_dir(&files.dir)? {
             if let Some(number) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) {
-                files.add(number)?;
+                files.open_file(number)?;
             }
         }
         Ok(files)
@@ -117,7 +131,7 @@ impl Files {
         self.dir.join(format!("{number:08}"))
     }
 
-    fn add(&self, number: u32) -> io::Result<Arc<File>> {
+    fn open_file(&self, number: u32) -> io::Result<Arc<File>> {
         let file = File::options().read(true).append(true).create(true).open(self.path(number))?;
         let file = Arc::new(file);
         self.open.write().insert(number, Arc::clone(&file));
@@ -135,7 +149,8 @@ impl Files {
 
     /// Returns the size of a value log file in bytes, or 0 if it does not exist.
     pub(super) fn length(&self, number: u32) -> io::Result<u64> {
-        self.file(number).map_or(Ok(0), |file| Ok(file.metadata()?.len()))
+        let Some(file) = self.file(number) else { return Ok(0) };
+        Ok(file.metadata()?.len())
     }
 
     /// Returns the free space on the value log's file system.
@@ -146,37 +161,44 @@ impl Files {
     /// Starts reading [adjacent](Pointer::is_followed_by) values from disk without waiting for
     /// them.
     pub(super) fn prefetch(&self, adjacent: &[Pointer]) -> io::Result<()> {
-        let (at, length) = extent(adjacent);
+        let Extent { start, length } = extent(adjacent);
+        let Some(file) = self.file(start.file) else { return Ok(()) };
         // A length of zero would mean the rest of the file.
-        let (Some(file), length @ Some(_)) = (self.file(at.file), NonZero::new(length as u64))
-        else {
-            return Ok(());
-        };
-        Ok(fadvise(&*file, at.offset.into(), length, Advice::WillNeed)?)
+        let Some(length) = NonZero::new(length as u64) else { return Ok(()) };
+
+        fadvise(&*file, start.offset.into(), Some(length), Advice::WillNeed)?;
+        Ok(())
     }
 
     /// Reads [adjacent](Pointer::is_followed_by) values with one system call, and verifies their
     /// checksums. Returns no values if their file has been deleted.
     pub(super) fn read(&self, adjacent: &[Pointer]) -> io::Result<Vec<Bytes>> {
-        let (start, length) = extent(adjacent);
+        let Extent { start, length } = extent(adjacent);
         let Some(file) = self.file(start.file) else { return Ok(Vec::new()) };
 
-        let fault = |problem: &str, at: ValueLogOffset| {
-            io::Error::other(format!("{} {problem} at {}", self.path(at.file).display(), at.offset))
+        let read_error = |problem: &str, position: ValueLogOffset| {
+            io::Error::other(format!(
+                "{} {problem} at {}",
+                self.path(position.file).display(),
+                position.offset
+            ))
         };
 
         let mut bytes = vec![0; length];
         file.read_exact_at(&mut bytes, start.offset.into())
-            .map_err(|error| fault(&format!("can't be read ({error})"), start))?;
+            .map_err(|error| read_error(&format!("can't be read ({error})"), start))?;
         let bytes = Bytes::from(bytes);
 
-        let value = |pointer: &Pointer| {
+        let mut values = Vec::with_capacity(adjacent.len());
+        for pointer in adjacent {
             let offset = (pointer.at.offset - start.offset) as usize;
             let value = bytes.slice(offset..offset + pointer.length as usize);
-            let is_intact = crc32c::crc32c(&value) == pointer.sum;
-            is_intact.then_some(value).ok_or_else(|| fault("is damaged", pointer.at))
-        };
-        adjacent.iter().map(value).collect()
+            if crc32c::crc32c(&value) != pointer.sum {
+                return Err(read_error("is damaged", pointer.at));
+            }
+            values.push(value);
+        }
+        Ok(values)
     }
 
     /// Returns the changes of all complete batches starting at `from`, and the position at which
@@ -221,38 +243,59 @@ impl Files {
     ) -> io::Result<(Vec<EngineWrite>, ValueLogOffset)> {
         let file = match self.file(end.file) {
             Some(file) => file,
-            None => self.add(end.file)?,
+            None => self.open_file(end.file)?,
         };
 
-        let written = batch::write(&*file, writes)
-            .and_then(|written| self.sync(&file, end).map(|()| written));
-        let (offsets, length) = written.or_else(|error| {
-            let undone = if end.offset == 0 {
-                self.remove(end.file)
-            } else {
-                file.set_len(end.offset.into())
+        let layout = match self.write_and_sync(&file, end, writes) {
+            Ok(layout) => layout,
+            Err(error) => {
+                // If the rollback fails, hide the kind of its error. The caller would treat a full
+                // disk as temporary, but a part of the batch remains in the file.
+                self.roll_back(&file, end).map_err(io::Error::other)?;
+                return Err(error);
+            }
+        };
+
+        let mut pointers = Vec::new();
+        for ((key, value), offset) in writes.iter().zip(layout.value_offsets) {
+            let Some(value) = value else {
+                pointers.push((key.clone(), None));
+                continue;
             };
-            // Hide the error's kind: a failed rollback must not be treated as a full disk that can
-            // be waited out.
-            undone.map_err(io::Error::other)?;
-            Err(error)
-        })?;
-
-        let point = |((key, value), offset): (&EngineWrite, u64)| {
-            let Some(value) = value else { return Ok((key.clone(), None)) };
             let length = batch::length(value.len())?;
-            let sum = crc32c::crc32c(value);
-            Ok((key.clone(), Some(Pointer { at: end.after(offset)?, length, sum }.encode())))
-        };
-        let pointers = writes.iter().zip(offsets).map(point).collect::<io::Result<_>>()?;
-        Ok((pointers, end.after(length)?))
+            let pointer = Pointer { at: end.after(offset)?, length, sum: crc32c::crc32c(value) };
+            pointers.push((key.clone(), Some(pointer.encode())));
+        }
+        Ok((pointers, end.after(layout.length)?))
+    }
+
+    /// Writes a batch to a file that ends at `end`, and syncs it.
+    fn write_and_sync(
+        &self,
+        file: &File,
+        end: ValueLogOffset,
+        writes: &[EngineWrite],
+    ) -> io::Result<batch::BatchLayout> {
+        let layout = batch::write(file, writes)?;
+        self.sync(file, end)?;
+        Ok(layout)
+    }
+
+    /// Removes everything that was written to a file after `end`, and the file itself if it is new.
+    fn roll_back(&self, file: &File, end: ValueLogOffset) -> io::Result<()> {
+        let is_new_file = end.offset == 0;
+        if is_new_file { self.remove(end.file) } else { file.set_len(end.offset.into()) }
     }
 
     /// Syncs the data written to a file starting at `from`, and also the directory if the file is
     /// new.
     fn sync(&self, file: &File, from: ValueLogOffset) -> io::Result<()> {
         file.sync_data()?;
-        if from.offset == 0 { File::open(&self.dir)?.sync_all() } else { Ok(()) }
+        let is_new_file = from.offset == 0;
+        if is_new_file {
+            File::open(&self.dir)?.sync_all()?;
+        }
+        Ok(())
     }
 
     /// Deletes a value log file. Reads that are in progress are not affected.

@@ -25,8 +25,9 @@ const PAGE_POINTERS: usize = 1024;
 /// passes. Loading a snapshot creates no garbage, and scans almost nothing.
 const SCAN_FACTOR: u64 = 4;
 
-/// The number of low bits of a file number that count within a generation. A log that uses up these
-/// numbers, after 256 GiB, is merely rewritten once without need.
+/// The number of low bits of a file number that count the files within a generation. If a log uses
+/// up these numbers, after 256 GiB, it runs into the next generation. That merely causes one
+/// unnecessary rewrite.
 const GENERATION_BITS: u32 = 12;
 
 /// Returns the first file number of the generation after that of `file`.
@@ -49,10 +50,10 @@ pub(super) struct GcPass {
 }
 
 impl GcPass {
-    /// Advances the pass alongside a flush to the file `last`, by as much as `garbage_bytes` of new
-    /// garbage require. After an erasure, the `written_bytes` of new records count as well. Returns
-    /// the live values that the flush must rewrite. Takes no further value once `max_move_bytes`
-    /// bytes are reached, because the values are held in memory.
+    /// Advances the pass during a flush to the file `last`, and returns the live values that the
+    /// flush must rewrite. The amount scanned is proportional to `garbage_bytes`. While files from
+    /// before an erasure remain, it is proportional to `written_bytes` if that is larger. The step
+    /// ends early once `max_move_bytes` are collected, because the values are held in memory.
     pub(super) fn step(
         &mut self,
         log: &ValueLog,
@@ -61,12 +62,19 @@ impl GcPass {
         written_bytes: u64,
         max_move_bytes: u64,
     ) -> Result<Vec<EngineWrite>, EngineError> {
+        // Start a new pass over the full files, which are those before `last`. Files of older
+        // generations are emptied regardless of how much garbage they contain.
         if self.next.is_none() {
-            let full = log.files.numbers().into_iter().filter(|file| *file < last);
-            self.used = full.map(|file| (file, 0)).collect();
-            let older = self.used.keys().filter(|file| next_generation(**file) <= last);
-            self.is_purging = older.clone().next().is_some();
-            self.victims.extend(older);
+            self.used = log
+                .files
+                .numbers()
+                .into_iter()
+                .filter(|file| *file < last)
+                .map(|file| (file, 0))
+                .collect();
+            let older_files = self.used.keys().filter(|file| next_generation(**file) <= last);
+            self.is_purging = older_files.clone().next().is_some();
+            self.victims.extend(older_files);
             self.next = (!self.used.is_empty()).then(Bytes::new);
         }
 
@@ -74,36 +82,40 @@ impl GcPass {
             self.used.keys().next().is_some_and(|file| next_generation(*file) <= last);
         let due_bytes = if is_purge_due { garbage_bytes.max(written_bytes) } else { garbage_bytes };
 
-        let mut moved = Vec::new();
+        let mut moved_values = Vec::new();
         let mut moved_bytes = 0;
         let mut scanned_bytes = 0;
-        while let Some(from) =
-            self.next.clone().filter(|_| scanned_bytes <= due_bytes * SCAN_FACTOR)
+        while scanned_bytes <= due_bytes * SCAN_FACTOR
+            && let Some(from) = self.next.clone()
         {
             let page = log.index.range(&from, &END_KEY, PAGE_POINTERS)?;
-            let last = page.last().filter(|_| page.len() == PAGE_POINTERS);
-            self.next = last.map(|(key, _)| [key, &[0][..]].concat().into());
+            self.next = match page.last() {
+                Some((key, _)) if page.len() == PAGE_POINTERS => {
+                    Some([key, &[0][..]].concat().into())
+                }
+                _ => None,
+            };
 
             for (key, stored) in page {
                 let pointer = Pointer::decode(&stored)?;
-                let moves = self.victims.contains(&pointer.at.file);
-                if moves && moved_bytes >= max_move_bytes {
+                let must_move = self.victims.contains(&pointer.at.file);
+                if must_move && moved_bytes >= max_move_bytes {
                     self.next = Some(key);
-                    return Ok(moved);
+                    return Ok(moved_values);
                 }
 
                 let bytes =
                     batch::CHANGE_HEADER_BYTES + key.len() as u64 + u64::from(pointer.length);
                 scanned_bytes += bytes;
                 self.used.entry(pointer.at.file).and_modify(|used| *used += bytes);
-                if moves {
+                if must_move {
                     let value = log.read_pointer(&key, stored)?;
-                    moved.push((key, value));
+                    moved_values.push((key, value));
                     moved_bytes += bytes;
                 }
             }
         }
-        Ok(moved)
+        Ok(moved_values)
     }
 
     /// Called after the flush. At the end of a pass, deletes the files that the pass has emptied
@@ -114,10 +126,10 @@ impl GcPass {
         }
 
         let Self { used, victims, is_purging, .. } = std::mem::take(self);
-        for (file, used) in used {
-            if victims.contains(&file) || used == 0 {
+        for (file, used_bytes) in used {
+            if victims.contains(&file) || used_bytes == 0 {
                 files.remove(file)?;
-            } else if used * 2 <= files.length(file)? {
+            } else if used_bytes * 2 <= files.length(file)? {
                 self.victims.insert(file);
             }
         }

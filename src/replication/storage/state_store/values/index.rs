@@ -24,8 +24,8 @@ const DATA_FILE: &str = "db";
 const LOCKED_MESSAGE: &str = "could not acquire lock";
 const MAX_LOCK_RETRIES: u32 = 20;
 
-/// Space preallocated for sled before any write, because sled runs a segment or two ahead of its
-/// file.
+/// Space that is preallocated for sled before any write, because sled may use a segment or two
+/// beyond the current end of its file.
 const RESERVE_BYTES: u64 = 4 << 20;
 /// Additional space preallocated per write, as a multiple of the key length plus [`OVERHEAD`],
 /// because sled writes whole pages several times.
@@ -47,42 +47,35 @@ pub(super) struct SledIndex {
 impl SledIndex {
     /// Opens or creates the sled database in `dir`.
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
-        let open = || {
-            sled::Config::new()
-                .path(dir)
-                .cache_capacity(cache_bytes / MEMORY_EXPANSION)
-                .flush_every_ms(None)
-                .mode(sled::Mode::HighThroughput)
-                .use_compression(false)
-                .print_profile_on_drop(false)
-                .open()
-        };
-
         let mut tries = 0;
         let db = loop {
-            match guarded("open", open) {
+            match call_sled("open", || open_database(dir, cache_bytes)) {
                 // The data directory is locked, so no other server can hold this lock. The holder
                 // is either a thread of a closed sled instance, or a child process that is starting
                 // and has not yet closed its inherited descriptors.
                 Err(error) if tries < MAX_LOCK_RETRIES && error.0.contains(LOCKED_MESSAGE) => {
                     tries += 1;
+
+                    // Block until the lock is free, and release it again at once.
                     File::open(dir.join(DATA_FILE))
                         .and_then(|file| file.lock())
                         .map_err(|error| EngineError(format!("sled open failed: {error}")))?;
                 }
-                opened => break opened?,
+                result => break result?,
             }
         };
 
-        let data = File::options().write(true).open(dir.join(DATA_FILE));
-        let data = data.map_err(|error| EngineError(format!("sled open failed: {error}")))?;
+        let data = File::options()
+            .write(true)
+            .open(dir.join(DATA_FILE))
+            .map_err(|error| EngineError(format!("sled open failed: {error}")))?;
         Ok(Self { db, data })
     }
 
     /// Returns the value that sled stores under `key` (normally a value log pointer), or `None` if
     /// the key is absent.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let value = guarded("get", || self.db.get(key))?;
+        let value = call_sled("get", || self.db.get(key))?;
         Ok(value.map(Bytes::from_owner))
     }
 
@@ -93,9 +86,10 @@ impl SledIndex {
         end: &[u8],
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
-        guarded("range", || {
-            let range = self.db.range(from..end).take(limit);
-            range
+        call_sled("range", || {
+            self.db
+                .range(from..end)
+                .take(limit)
                 .map(|pair| {
                     pair.map(|(key, value)| {
                         (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value))
@@ -106,8 +100,8 @@ impl SledIndex {
     }
 
     /// Preallocates disk space for writing these keys, so that another process that fills the disk
-    /// cannot take it, unless sled truncates its file in the meantime. Returns false if there is
-    /// too little space.
+    /// cannot take that space. The reservation is lost if sled truncates its file in the meantime.
+    /// Returns false if there is too little space.
     pub(super) fn reserve_for(&self, writes: &[EngineWrite]) -> Result<bool, EngineError> {
         let bytes: u64 = writes.iter().map(|(key, _)| key.len() as u64 + OVERHEAD).sum();
         self.reserve(RESERVE_BYTES + bytes * AMPLIFICATION)
@@ -116,19 +110,22 @@ impl SledIndex {
     /// Preallocates `bytes` after the end of sled's file. A partial allocation is kept: it belongs
     /// to sled and counts towards the next attempt.
     fn reserve(&self, bytes: u64) -> Result<bool, EngineError> {
-        let end = self.data.metadata().map(|metadata| metadata.len());
-        let allocated = end.map(|end| fallocate(&self.data, FallocateFlags::KEEP_SIZE, end, bytes));
-        match allocated {
-            Ok(Ok(())) => Ok(true),
-            Ok(Err(Errno::NOSPC | Errno::DQUOT)) => Ok(false),
+        let end = self
+            .data
+            .metadata()
+            .map_err(|error| {
+                EngineError(format!("failed to preallocate disk space for sled: {error}"))
+            })?
+            .len();
+
+        match fallocate(&self.data, FallocateFlags::KEEP_SIZE, end, bytes) {
+            Ok(()) => Ok(true),
+            Err(Errno::NOSPC | Errno::DQUOT) => Ok(false),
             // Some file systems do not support preallocation. The earlier check of the free space
             // then has to suffice.
-            Ok(Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL)) => Ok(true),
-            Ok(Err(errno)) => {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(true),
+            Err(errno) => {
                 Err(EngineError(format!("failed to preallocate disk space for sled: {errno}")))
-            }
-            Err(error) => {
-                Err(EngineError(format!("failed to preallocate disk space for sled: {error}")))
             }
         }
     }
@@ -136,16 +133,26 @@ impl SledIndex {
     /// Applies the writes to the sled index in order and makes them durable. Not atomic.
     /// Returns the values that were replaced or deleted.
     pub(super) fn write(&self, writes: &[EngineWrite]) -> Result<Vec<sled::IVec>, EngineError> {
-        let write = |(key, value): &EngineWrite| match value {
-            Some(value) => self.db.insert(key, value.as_ref()).transpose(),
-            None => self.db.remove(key).transpose(),
-        };
-        let replaced = guarded("write", || writes.iter().filter_map(write).collect())?;
-        self.flush().map(|()| replaced)
+        let old_values = call_sled("write", || self.apply(writes))?;
+        self.flush()?;
+        Ok(old_values)
+    }
+
+    /// Applies the writes in order, and returns the values that were replaced or deleted.
+    fn apply(&self, writes: &[EngineWrite]) -> sled::Result<Vec<sled::IVec>> {
+        let mut old_values = Vec::new();
+        for (key, value) in writes {
+            let old_value = match value {
+                Some(value) => self.db.insert(key, value.as_ref())?,
+                None => self.db.remove(key)?,
+            };
+            old_values.extend(old_value);
+        }
+        Ok(old_values)
     }
 
     fn flush(&self) -> Result<(), EngineError> {
-        guarded("flush", || self.db.flush())?;
+        call_sled("flush", || self.db.flush())?;
         self.data.sync_data().map_err(|error| EngineError(format!("sled flush failed: {error}")))
     }
 
@@ -154,19 +161,31 @@ impl SledIndex {
         self.flush()?;
 
         let Self { db, data } = self;
-        guarded("close", || {
+        call_sled("close", || {
             drop(db);
             Ok(())
         })?;
 
-        // sled's own threads may outlive the handle for a moment, and hold the lock until they are
-        // done writing.
+        // sled's own threads may outlive the handle for a moment. They hold the file lock until
+        // they are done writing, so taking the lock waits for them.
         data.lock().map_err(|error| EngineError(format!("sled close failed: {error}")))
     }
 }
 
+/// Opens sled without its background flushes.
+fn open_database(dir: &Path, cache_bytes: u64) -> sled::Result<sled::Db> {
+    sled::Config::new()
+        .path(dir)
+        .cache_capacity(cache_bytes / MEMORY_EXPANSION)
+        .flush_every_ms(None)
+        .mode(sled::Mode::HighThroughput)
+        .use_compression(false)
+        .print_profile_on_drop(false)
+        .open()
+}
+
 /// Runs a call into sled, converting an error or a panic into an [`EngineError`].
-fn guarded<T>(operation: &str, call: impl FnOnce() -> sled::Result<T>) -> Result<T, EngineError> {
+fn call_sled<T>(operation: &str, call: impl FnOnce() -> sled::Result<T>) -> Result<T, EngineError> {
     match catch_engine_panic(call) {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(error)) => Err(EngineError(format!("sled {operation} failed: {error}"))),
@@ -178,8 +197,11 @@ fn guarded<T>(operation: &str, call: impl FnOnce() -> sled::Result<T>) -> Result
 
 /// Returns the message of a panic.
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
-    let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
+    panic
+        .downcast_ref::<&str>()
+        .copied()
+        .or_else(|| panic.downcast_ref::<String>().map(String::as_str))
+        .unwrap_or("no message")
 }
 
 #[cfg(test)]

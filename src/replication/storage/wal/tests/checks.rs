@@ -35,7 +35,7 @@ fn end(wal: &Wal) -> u64 {
 #[test]
 fn record_checksum_detects_a_changed_byte() {
     let mut builder = BatchBuilder::new();
-    builder.entry(&entry(1, 0, 40));
+    builder.push_entry(&entry(1, 0, 40));
     let payload = builder.finish(0, 7)[BATCH_HEADER_BYTES..].to_vec();
     assert!(records(&Bytes::from(payload.clone())).is_ok());
 
@@ -167,7 +167,7 @@ fn log_with_overflowing_batch_or_segment_numbers_is_rejected() {
     let header = SegmentHeader { number: 0, salt: 7, length: 0 };
     for (number, opens) in [(3, true), (u64::MAX - 1, false), (u64::MAX, false)] {
         let mut builder = BatchBuilder::new();
-        builder.vote(&voted(1));
+        builder.push_vote(&voted(1));
         let bytes = [header.encode(), builder.finish(number, 7).to_vec()].concat();
 
         let fs = SimFs::new();

@@ -326,7 +326,7 @@ fn crash_test_detects_a_disk_that_ignores_fsync() {
 
     for point in (0..300).step_by(10) {
         let fs = SimFs::new();
-        fs.lying_sync(true);
+        fs.set_lying_sync(true);
         fs.power_cut_at(point);
         let (model, in_flight) = run(&fs, &ops);
 

@@ -245,13 +245,13 @@ fn any_record(builder: &mut BatchBuilder, rng: &mut StdRng) {
 
     match rng.random_range(0..9) {
         0..=2 => {
-            builder.entry(&entry(position.term % 1000, position.index % 1_000_000, 3));
+            builder.push_entry(&entry(position.term % 1000, position.index % 1_000_000, 3));
         }
-        3 => builder.vote(&Vote { term: position.term, voted_for: Some(1), committed: true }),
-        4 => builder.committed(position),
-        5 => builder.truncate_after(Some(position).filter(|at| at.index != 5)),
-        6 => builder.purge(position),
-        7 => builder.last(Some(position), highest),
-        _ => builder.closed(),
+        3 => builder.push_vote(&Vote { term: position.term, voted_for: Some(1), committed: true }),
+        4 => builder.push_committed(position),
+        5 => builder.push_truncate_after(Some(position).filter(|at| at.index != 5)),
+        6 => builder.push_purge(position),
+        7 => builder.push_last(Some(position), highest),
+        _ => builder.push_closed(),
     }
 }
