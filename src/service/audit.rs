@@ -4,7 +4,7 @@
 //! no quorum to commit the record.
 
 pub(crate) mod chain;
-mod forwarding;
+pub(crate) mod forwarding;
 pub(crate) mod refusals;
 
 use std::sync::Arc;
@@ -59,19 +59,19 @@ pub struct Filter {
 impl Filter {
     /// Returns true if `record` matches the filter, ignoring the sequence number range.
     pub fn matches(&self, record: &AuditRecord) -> bool {
-        let field_matches = |set: bool, equal: bool| !set || equal;
-        field_matches(self.actor.is_some(), record.actor == self.actor)
+        self.actor.as_ref().is_none_or(|actor| record.actor.as_ref() == Some(actor))
             && self.actor_name.as_ref().is_none_or(|name| record.has_actor_named(name.as_str()))
-            && field_matches(self.action.is_some(), Some(record.action) == self.action)
-            && field_matches(self.device.is_some(), record.device == self.device)
-            && field_matches(self.protector.is_some(), record.protector == self.protector)
+            && self.action.is_none_or(|action| record.action == action)
+            && self.device.is_none_or(|device| record.device == Some(device))
+            && self.protector.is_none_or(|protector| record.protector == Some(protector))
             && self.since.is_none_or(|bound| record.time >= bound)
             && self.until.is_none_or(|bound| record.time < bound)
             && (self.text.is_empty() || searchable_text(record).contains(&self.text))
     }
 
     /// Returns the filter as the details of the listing's own audit record. A searched text is left
-    /// out, because an erasure could not recognise a part of a name.
+    /// out: it may be part of a person's name, which a later erasure of that person could not
+    /// recognise.
     fn details(&self) -> AuditDetails {
         AuditDetails::default()
             .with_all(Detail::FirstRecord, (self.first > 0).then_some(self.first))
@@ -143,9 +143,11 @@ impl SignedCheckpoint {
         now: Timestamp,
         signer: &NodeSigner,
     ) -> Result<Option<Self>, ServiceError> {
-        let Some(position) = meta.position.filter(|_| meta.audit.sequence > 0) else {
+        let Some(position) = meta.position else { return Ok(None) };
+        let is_log_empty = meta.audit.sequence == 0;
+        if is_log_empty {
             return Ok(None);
-        };
+        }
 
         let time = signing_time(meta, now);
         let facts =
@@ -169,8 +171,9 @@ pub(super) fn signing_time(meta: &StateMeta, now: Timestamp) -> Timestamp {
     // A statement should not be older than the state that it attests. But the state's time may be
     // far ahead while the clocks are in doubt, and verifiers reject statements dated in the future,
     // so the time is capped.
-    let soon = Timestamp::from_millis(now.as_millis().saturating_add(MAX_CHECKPOINT_SKEW_MS));
-    now.max(meta.time.min(soon))
+    let latest_time =
+        Timestamp::from_millis(now.as_millis().saturating_add(MAX_CHECKPOINT_SKEW_MS));
+    now.max(meta.time.min(latest_time))
 }
 
 /// Signs the locally applied head of the audit log without contacting other nodes. Applied entries
@@ -251,24 +254,26 @@ impl AuditService {
         }
 
         let newest = head.audit.sequence;
-        let last = if filter.last == 0 { newest } else { filter.last.min(newest) };
+        let mut next = filter.first.max(1);
+        let ends_at_newest = filter.last == 0;
+        let mut last = if ends_at_newest { newest } else { filter.last.min(newest) };
 
         // Convert the time bounds to sequence numbers, so that listing the last hour of a long log
         // does not read it from the start.
-        let since = filter.since;
-        let until = filter.until;
-        let period = since.unwrap_or_default()..until.unwrap_or(Timestamp::from_millis(u64::MAX));
-        let span = match since.or(until) {
-            Some(_) => {
-                self.context.scan(move |view| query::audit_span(view, period, newest)).await?
+        if filter.since.is_some() || filter.until.is_some() {
+            let since = filter.since.unwrap_or_default();
+            let until = filter.until.unwrap_or(Timestamp::from_millis(u64::MAX));
+            let span = self
+                .context
+                .scan(move |view| query::audit_span(view, since..until, newest))
+                .await?;
+            if filter.since.is_some() {
+                next = next.max(span.start);
             }
-            None => 0..0,
-        };
-
-        let since = since.map(|_| span.start);
-        let until = until.map(|_| span.end);
-        let next = filter.first.max(1).max(since.unwrap_or_default());
-        let last = until.map_or(last, |end| last.min(end.saturating_sub(1)));
+            if filter.until.is_some() {
+                last = last.min(span.end.saturating_sub(1));
+            }
+        }
 
         let page_size = filter.limit.unwrap_or(usize::MAX).clamp(1, limits::MAX_PAGE_ITEMS);
         Ok(Listing { context: Arc::clone(&self.context), filter, next, last, page_size, head })
@@ -278,19 +283,21 @@ impl AuditService {
 impl Context {
     /// Returns the display name under which `actor` acted at this time, as the audit log records
     /// it. The name is empty if the actor has none, or if it was erased or archived.
-    pub fn display_name(&self, actor: &Actor, at: Timestamp) -> Result<String, ServiceError> {
+    pub fn display_name(&self, actor: &Actor, time: Timestamp) -> Result<String, ServiceError> {
         if !matches!(actor, Actor::Oidc(_)) {
             return Ok(String::new());
         }
 
         let view = self.consensus().state_store();
         let newest = self.state_meta()?.audit.sequence;
-        let period = at..Timestamp::from_millis(at.as_millis().saturating_add(1));
+        let period = time..Timestamp::from_millis(time.as_millis().saturating_add(1));
         let first = query::audit_span(view, period, newest)?.start;
 
-        let records = query::audit_records(view, first, newest, MAX_SIMULTANEOUS_RECORDS)?;
-        let by_actor = records.into_iter().find(|record| record.actor.as_ref() == Some(actor));
-        Ok(by_actor.map(|record| record.actor_name.to_string()).unwrap_or_default())
+        let name = query::audit_records(view, first, newest, MAX_SIMULTANEOUS_RECORDS)?
+            .into_iter()
+            .find(|record| record.actor.as_ref() == Some(actor))
+            .map(|record| record.actor_name.to_string());
+        Ok(name.unwrap_or_default())
     }
 }
 
@@ -304,14 +311,16 @@ impl Listing {
 
         let to = self.last;
         let size = std::mem::replace(&mut self.page_size, limits::MAX_PAGE_ITEMS);
-        let from = match self.filter.newest_first {
-            true => self.next.max(to.saturating_sub(size as u64 - 1)),
-            false => self.next,
+        let from = if self.filter.newest_first {
+            self.next.max(to.saturating_sub(size as u64 - 1))
+        } else {
+            self.next
         };
         let mut page =
             self.context.scan(move |view| query::audit_records(view, from, to, size)).await?;
 
-        // Records may be archived while the listing runs.
+        // If the page does not start at `from`, records may have been archived since the listing
+        // began. Update where the archived part of the log ends.
         if page.first().is_none_or(|first| first.sequence > from) {
             let archived = self.context.state_meta()?.audit_start();
             self.head.archived = match page.first() {

@@ -99,6 +99,22 @@ pub struct Status {
     pub now: Timestamp,
 }
 
+/// The outcome of finishing an upgrade.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FinishedUpgrade {
+    /// Whether the request has raised the state version.
+    pub changed: bool,
+    /// The active state version.
+    pub version: StateVersion,
+}
+
+/// A node that may join the cluster, as it has described itself.
+struct ProbedNode {
+    member: Member,
+    /// The newest state version that the node supports.
+    supported_version: StateVersion,
+}
+
 /// The service that initialises the cluster, reports its status and changes its membership.
 pub struct ClusterService {
     context: Arc<Context>,
@@ -129,7 +145,7 @@ impl ClusterService {
         let _one_at_a_time = self.init_lock.lock().await;
         let cluster = self.context.cluster();
         if self.context.state_meta()?.cluster.is_some() {
-            return self.repeated_init(init.split.as_ref());
+            return self.handle_repeated_init(init.split.as_ref());
         }
 
         if init.split.is_some() && self.sealing.unseals_automatically() {
@@ -146,16 +162,18 @@ impl ClusterService {
         };
 
         // Validate everything before the first irreversible step.
-        let (epoch, bootstrap) = self.bootstrap(cluster, &init, kept_root.clone()).await?;
+        let (epoch, bootstrap) = self.prepare_bootstrap(cluster, &init, kept_root.clone()).await?;
 
         let version = self.form_cluster(init.nodes).await?;
         let body = CommandBody::Bootstrap(Bootstrap { version, ..bootstrap });
         match self.propose_bootstrap(permit, request_id, body).await {
             // An earlier attempt, possibly this caller's own, has committed in the meantime.
             Err(ServiceError::Rejected(Rejection::AlreadyBootstrapped)) => {
-                // Until its keyring is known, the caller must not discard its root key.
-                self.context.read(false).await.map_err(|_| RaftError::OutcomeUnknown)?;
-                return self.repeated_init(init.split.as_ref());
+                // Catch up, so that the committed keyring can be compared with the caller's root
+                // key. If that fails, report an unknown outcome, so that the caller does not
+                // discard a root key that the cluster may be using.
+                self.context.read_barrier().await.map_err(|_| RaftError::OutcomeUnknown)?;
+                return self.handle_repeated_init(init.split.as_ref());
             }
             proposed => proposed?,
         }
@@ -163,8 +181,7 @@ impl ClusterService {
         if let Some(root) = kept_root {
             self.install_root_key(root).map_err(ServiceError::after_commit)?;
         }
-        let refreshed = refresh_sealing(&self.context, &self.sealing).await;
-        refreshed.map_err(ServiceError::after_commit)?;
+        refresh_sealing(&self.context, &self.sealing).await.map_err(ServiceError::after_commit)?;
         Ok(epoch)
     }
 
@@ -176,8 +193,7 @@ impl ClusterService {
 
         let cluster = self.context.cluster();
         let parts = keyring_parts(&keyring);
-        let unlocked = UnlockedKeyring::unlock(&root, cluster, &parts, &mut system_rng());
-        let unlocked = unlocked
+        let unlocked = UnlockedKeyring::unlock(&root, cluster, &parts, &mut system_rng())
             .map_err(|error| ServiceError::Integrity(format!("the new keyring: {error}")))?;
 
         let seals = self.context.state_meta()?.seals;
@@ -187,7 +203,7 @@ impl ClusterService {
 
     /// Handles `init` on an initialised cluster. A caller that presents the cluster's own root key
     /// is retrying after a lost response, and gets the original result.
-    fn repeated_init(&self, split: Option<&SplitRootKey>) -> Result<Epoch, ServiceError> {
+    fn handle_repeated_init(&self, split: Option<&SplitRootKey>) -> Result<Epoch, ServiceError> {
         let keyring = query::keyring(self.context.consensus().state_store())?;
         let (Some(split), Some(keyring)) = (split, keyring) else {
             return Err(ServiceError::AlreadyInitialised);
@@ -202,20 +218,20 @@ impl ClusterService {
     }
 
     fn check_nodes(&self, nodes: &[NodeSpec]) -> Result<(), ServiceError> {
-        let fault = |problem: &'static str| Err(FieldError::new("nodes", problem).into());
+        let reject_nodes = |problem: &'static str| Err(FieldError::new("nodes", problem).into());
         let ids: BTreeSet<_> = nodes.iter().map(|node| node.id).collect();
         let addresses: BTreeSet<_> = nodes.iter().map(|node| &node.peer_address).collect();
 
         if ids.len() != nodes.len() || addresses.len() != nodes.len() {
-            return fault("a node or an address is listed twice");
+            return reject_nodes("a node or an address is listed twice");
         }
         if !ids.contains(&self.context.node()) {
-            return fault("the called node must be among them");
+            return reject_nodes("the called node must be among them");
         }
         Ok(())
     }
 
-    async fn bootstrap(
+    async fn prepare_bootstrap(
         &self,
         cluster: ClusterId,
         init: &InitCluster,
@@ -227,15 +243,15 @@ impl ClusterService {
         };
 
         let now = self.context.now();
-        let created = KeyringParts::create(
+        let parts = KeyringParts::create(
             &root,
             cluster,
             &init.signer,
             &self.node_ca,
             now,
             &mut system_rng(),
-        );
-        let parts = created.map_err(|error| signer_error(&error))?;
+        )
+        .map_err(|error| signer_error(&error))?;
 
         let Some(first) = parts.epochs.into_iter().next() else {
             return Err(ServiceError::Unexpected("a new keyring has no epoch"));
@@ -263,11 +279,14 @@ impl ClusterService {
     async fn form_cluster(&self, nodes: Vec<NodeSpec>) -> Result<StateVersion, ServiceError> {
         let consensus = self.context.consensus();
         let versions: Vec<_> = if consensus.initialized() {
-            supported_versions(&consensus.statuses(true).await).collect()
+            let query_members = true;
+            let view = consensus.statuses(query_members).await;
+            supported_versions(&view).collect()
         } else {
             let probes = nodes.into_iter().map(|node| self.probe_node(node, &[]));
-            let (members, versions): (Vec<_>, Vec<_>) =
-                futures::future::try_join_all(probes).await?.into_iter().unzip();
+            let probed_nodes = futures::future::try_join_all(probes).await?;
+            let versions: Vec<_> = probed_nodes.iter().map(|node| node.supported_version).collect();
+            let members: Vec<_> = probed_nodes.into_iter().map(|node| node.member).collect();
             consensus.initialize(members).await?;
             versions
         };
@@ -281,23 +300,26 @@ impl ClusterService {
     async fn probe_node(
         &self,
         node: NodeSpec,
-        known: &[Member],
-    ) -> Result<(Member, StateVersion), ServiceError> {
-        let fault = |reason: String| ServiceError::Member { node: node.id, reason };
-        self.context.consensus().resolve(node.id, &node.peer_address).await.map_err(fault)?;
+        members: &[Member],
+    ) -> Result<ProbedNode, ServiceError> {
+        let member_error = |reason: String| ServiceError::Member { node: node.id, reason };
+        self.context
+            .consensus()
+            .resolve(node.id, &node.peer_address)
+            .await
+            .map_err(member_error)?;
 
         let hello = self.context.consensus().hello(node.id, &node.peer_address);
-        let hello = tokio::time::timeout(self.context.deadlines().read, hello).await;
-        let hello = match hello {
+        let hello = match tokio::time::timeout(self.context.deadlines().read, hello).await {
             Ok(Ok(hello)) => hello,
-            Ok(Err(RaftError::Membership(reason))) => return Err(fault(reason)),
-            Ok(Err(other)) => return Err(fault(other.to_string())),
-            Err(_) => return Err(fault(format!("{} does not answer", node.peer_address))),
+            Ok(Err(RaftError::Membership(reason))) => return Err(member_error(reason)),
+            Ok(Err(other)) => return Err(member_error(other.to_string())),
+            Err(_) => return Err(member_error(format!("{} does not answer", node.peer_address))),
         };
 
         if hello.id != node.id {
             let reason = format!("node {} answers at {}", hello.id, node.peer_address);
-            return Err(fault(reason));
+            return Err(member_error(reason));
         }
 
         let member = Member {
@@ -308,18 +330,19 @@ impl ClusterService {
         };
 
         // Addresses are not compared: they may have changed, because each member announces its own.
-        let joined =
-            |known: &Member| known.id == member.id && known.incarnation == member.incarnation;
-        if hello.last_log.is_some() && !known.iter().any(joined) {
+        let has_joined = members
+            .iter()
+            .any(|other| other.id == member.id && other.incarnation == member.incarnation);
+        if hello.last_log.is_some() && !has_joined {
             let mut reason =
                 "has been in a cluster before; start it with an empty data_dir".to_owned();
-            if known.is_empty() {
+            if members.is_empty() {
                 reason.push_str(", or, if an init there did not finish, repeat it at that node");
             }
-            return Err(fault(reason));
+            return Err(member_error(reason));
         }
 
-        Ok((member, hello.supported_version))
+        Ok(ProbedNode { member, supported_version: hello.supported_version })
     }
 
     /// Proposes the bootstrap command as soon as there is a leader.
@@ -332,11 +355,12 @@ impl ClusterService {
         let deadline = Instant::now() + FIRST_ELECTION_TIMEOUT;
         let mut outcome_unknown = false;
         loop {
-            let proposed = self.context.propose(permit, request_id, body.clone()).await;
-            outcome_unknown |=
-                matches!(proposed, Err(ServiceError::Raft(RaftError::OutcomeUnknown)));
+            let result = self.context.propose(permit, request_id, body.clone()).await;
+            if matches!(result, Err(ServiceError::Raft(RaftError::OutcomeUnknown))) {
+                outcome_unknown = true;
+            }
 
-            match proposed {
+            match result {
                 Err(ServiceError::Raft(
                     RaftError::NoLeader | RaftError::OutcomeUnknown | RaftError::NotInitialised,
                 )) if Instant::now() < deadline => {
@@ -369,13 +393,16 @@ impl ClusterService {
     pub async fn status(&self, _: &Permit, all: bool) -> Result<Status, ServiceError> {
         let consensus = self.context.consensus();
         let view = if all { consensus.check_cluster().await } else { consensus.local_view() };
-        if let (None, Some(reason)) = (view.leader, &view.rejection_reason) {
+        if view.leader.is_none()
+            && let Some(reason) = &view.rejection_reason
+        {
             return Err(ServiceError::ShutOut(reason.clone()));
         }
 
         let meta = self.context.state_meta()?;
         let now = self.context.cluster_time();
-        let lifted = Some(meta.mass_recovery_until).filter(|until| now < *until);
+        let mass_recovery_until =
+            (now < meta.mass_recovery_until).then_some(meta.mass_recovery_until);
         let cluster = meta.cluster;
         let node = self.context.node();
         let restored = meta.restored;
@@ -385,7 +412,7 @@ impl ClusterService {
         let keyring = holdfast_state::query::keyring(store)?;
 
         let is_member = view.members.iter().any(|status| status.member.id == node);
-        let joining = (!is_member).then(|| self.context.consensus().report());
+        let joining = if is_member { None } else { Some(self.context.consensus().report()) };
         let unused_node = meta.free_node_id();
 
         Ok(Status {
@@ -394,7 +421,7 @@ impl ClusterService {
             view,
             joining,
             unused_node,
-            mass_recovery_until: lifted,
+            mass_recovery_until,
             restored,
             unplaced: meta.unplaced,
             syncs,
@@ -414,9 +441,10 @@ impl ClusterService {
         request_id: RequestId,
         node: NodeSpec,
     ) -> Result<Position, ServiceError> {
-        // After a lost response, a follower may not know yet that the node has joined. It would
-        // refuse the retry, because the node is no longer empty.
-        self.context.read(false).await?;
+        // Catch up first. If this is a retry after a lost response, a follower may not know yet
+        // that the node has joined. The follower would then refuse the node, because it is no
+        // longer empty.
+        self.context.read_barrier().await?;
 
         // The leader checks this again. Checking here rejects the request before anything is
         // audited.
@@ -424,9 +452,10 @@ impl ClusterService {
             return Err(RaftError::RemovedId(node.id).into());
         }
 
-        let view = self.context.consensus().statuses(false).await;
-        let known: Vec<_> = view.members.into_iter().map(|status| status.member).collect();
-        let (member, _) = self.probe_node(node, &known).await?;
+        let query_members = false;
+        let view = self.context.consensus().statuses(query_members).await;
+        let members: Vec<_> = view.members.into_iter().map(|status| status.member).collect();
+        let member = self.probe_node(node, &members).await?.member;
 
         let details = change_details(AuditCode::AddLearner, Some(member.id))
             .with(Detail::Host, &member.peer_address)
@@ -464,16 +493,20 @@ impl ClusterService {
     /// has shown yet that the root key exists anywhere else.
     async fn refuse_last_unsealed(&self, node: NodeId) -> Result<(), ServiceError> {
         let consensus = self.context.consensus();
-        // This avoids waiting for the status of a dead member, which is the usual one to remove.
+        // If this node stays and is unsealed, the others need not be asked. That avoids waiting for
+        // the status of a dead member, which is usually the member being removed.
         if node != self.context.node() && consensus.report().unsealed {
             return Ok(());
         }
 
-        let members = consensus.statuses(true).await.members;
-        let unsealed = members
+        let query_members = true;
+        let members = consensus.statuses(query_members).await.members;
+        let unsealed_nodes: Vec<_> = members
             .iter()
-            .filter(|status| status.report.as_ref().is_ok_and(|report| report.unsealed));
-        if members.len() > 1 && unsealed.map(|status| status.member.id).eq([node]) {
+            .filter(|status| status.report.as_ref().is_ok_and(|report| report.unsealed))
+            .map(|status| status.member.id)
+            .collect();
+        if members.len() > 1 && unsealed_nodes == [node] {
             return Err(RaftError::Membership(format!(
                 "node {node} is the only server that is known to be unsealed: unseal another one \
                  first (see `holdfast root-key status`), or stop or deny node {node} if it must \
@@ -497,8 +530,7 @@ impl ClusterService {
         self.with_membership_timeout(self.context.consensus().transfer(to)).await
     }
 
-    /// Activates the newest state version that a member supports. Returns whether the version has
-    /// changed, and the version.
+    /// Activates the newest state version that a member supports.
     ///
     /// # Errors
     /// Returns [`ServiceError::Member`] if a member does not confirm its support to the leader.
@@ -506,21 +538,24 @@ impl ClusterService {
         &self,
         permit: &Permit,
         request_id: RequestId,
-    ) -> Result<(bool, StateVersion), ServiceError> {
-        self.context.read_permitted(permit, false).await?;
-        let view = self.context.consensus().statuses(true).await;
+    ) -> Result<FinishedUpgrade, ServiceError> {
+        self.context.read_barrier_permitted(permit).await?;
+        let query_members = true;
+        let view = self.context.consensus().statuses(query_members).await;
         let to = supported_versions(&view).fold(view.state_version, Ord::max);
 
-        let raised = self.context.change(permit, request_id, CommandBody::RaiseVersion(to)).await;
-        let done = raised.map_err(|error| match error {
-            ServiceError::Raft(RaftError::Refused(Refusal::OldMember(node))) => {
-                upgrade_blocker(&view, node, to).unwrap_or(error)
-            }
-            _ => error,
-        })?;
+        let change =
+            self.context.change(permit, request_id, CommandBody::RaiseVersion(to)).await.map_err(
+                |error| match error {
+                    ServiceError::Raft(RaftError::Refused(Refusal::OldMember(node))) => {
+                        upgrade_blocker(&view, node, to).unwrap_or(error)
+                    }
+                    _ => error,
+                },
+            )?;
 
-        self.context.wait_applied(done.position).await?;
-        Ok((done.changed, to))
+        self.context.wait_applied(change.position).await?;
+        Ok(FinishedUpgrade { changed: change.changed, version: to })
     }
 
     async fn audit_change(
@@ -541,15 +576,18 @@ impl ClusterService {
         &self,
         change: impl Future<Output = Result<T, RaftError>>,
     ) -> Result<T, ServiceError> {
-        let changed = tokio::time::timeout(self.context.deadlines().membership, change).await;
-        Ok(changed.map_err(|_| RaftError::OutcomeUnknown)??)
+        Ok(tokio::time::timeout(self.context.deadlines().membership, change)
+            .await
+            .map_err(|_| RaftError::OutcomeUnknown)??)
     }
 }
 
 /// Returns the newest state version that each member is known to support.
 fn supported_versions(view: &ClusterView) -> impl Iterator<Item = StateVersion> {
-    let reports = view.members.iter().map(|status| status.report.as_ref());
-    reports.map(|report| report.map_or(StateVersion::OLDEST, |report| report.supported_version))
+    view.members
+        .iter()
+        .map(|status| status.report.as_ref())
+        .map(|report| report.map_or(StateVersion::OLDEST, |report| report.supported_version))
 }
 
 /// Returns the error with the host name and the remedy for a member that blocks an upgrade, or

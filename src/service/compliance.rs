@@ -36,9 +36,9 @@ pub struct ReportResponse {
     /// Ids of the device's disclosed recovery passwords that are not their volumes' newest keys.
     /// The agent removes them.
     pub exposed: Vec<ProtectorId>,
-    /// Ids of the keys on volumes without a verified key on which another device relies.
+    /// Ids of the keys that another device relies on, on volumes without a verified key.
     pub in_use: Vec<ProtectorId>,
-    /// Ids of the keys on volumes without a verified key on which no other device relies.
+    /// Ids of the keys that no other device relies on, on volumes without a verified key.
     pub replaceable: Vec<ProtectorId>,
     /// The digests of the stale TPM enrolments that an administrator has ordered to replace.
     pub tpm_orders: Vec<u64>,
@@ -88,22 +88,25 @@ impl Context {
         before: Option<u64>,
         limit: usize,
     ) -> Result<Vec<VisiblePolicy>, ServiceError> {
-        self.read_permitted(permit, false).await?;
+        self.read_barrier_permitted(permit).await?;
 
         let scope = self.scope(permit)?;
         let filtered = scope.is_limited();
-        let visible = move |policy: PolicyVersion| {
-            let text = match filtered {
-                // Rendered from the rules, because comments may describe other groups.
-                true => query::parsed_policy(&policy)?.within(&scope).to_string(),
-                false => policy.text.as_str().to_owned(),
-            };
-            let PolicyVersion { version, set_by, set_at, .. } = policy;
-            Ok(VisiblePolicy { version, text, filtered, set_by, set_at })
-        };
 
         self.scan(move |view| {
-            query::compliance_policies(view, before, limit)?.into_iter().map(visible).collect()
+            let mut policies = Vec::new();
+            for policy in query::compliance_policies(view, before, limit)? {
+                let text = if filtered {
+                    // Render the text from the parsed rules, because the original comments may
+                    // describe other groups.
+                    query::parsed_policy(&policy)?.within(&scope).to_string()
+                } else {
+                    policy.text.as_str().to_owned()
+                };
+                let PolicyVersion { version, set_by, set_at, .. } = policy;
+                policies.push(VisiblePolicy { version, text, filtered, set_by, set_at });
+            }
+            Ok(policies)
         })
         .await
     }
@@ -147,8 +150,9 @@ impl Context {
             return Err(ServiceError::Unexpected("wrong result type for a compliance report"));
         };
 
-        // An encryption cannot be called back, so the policy and the exemptions must not be stale
-        // before one. Neither can a rotation, so the same applies to its deferral.
+        // The agent cannot undo an encryption or a rotation. If it may start either, wait until the
+        // local state is current, so that the policy, the exemptions and the deferrals in the
+        // response are not stale.
         if may_encrypt || !rotation_due.is_empty() {
             self.wait_applied(position).await?;
         }
@@ -162,7 +166,7 @@ impl Context {
         let exemptions = query::device_exemptions(self.consensus().state_store(), device)?;
         let now = self.cluster_time();
 
-        // A stale policy is corrected by the next report.
+        // In all other cases the policy may be stale. The response to the next report corrects it.
         let view = self.consensus().state_store();
         let (_, policy) = query::compliance_policy(view)?;
         let groups = query::groups_of(view, device)?;
@@ -170,10 +174,12 @@ impl Context {
         let record = query::device(view, device)?;
         let first_seen = record.as_ref().map_or(now, |record| record.first_seen);
 
-        let lines = rules.entries().into_iter().map(|(key, value)| format!("{key} = {value}\n"));
+        let policy_lines: String =
+            rules.entries().into_iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
 
-        // An agent must not remove a binding that it cannot replace, such as one that an
-        // unconfirmed restore lacks.
+        // Send no orders while the cluster is sealed, because the agent could not replace a binding
+        // that it removes. For example, the state of an unconfirmed restore may lack a valid
+        // binding.
         let is_sealed = self.consensus().current_meta().sealed;
         let network_unlock = if is_applied && !is_sealed {
             Some(query::unlock_orders(view, device, permit.caller().certificate())?)
@@ -201,7 +207,7 @@ impl Context {
             replaceable,
             tpm_orders,
             renew: needs_ca_migration,
-            policy: lines.collect(),
+            policy: policy_lines,
             position,
             digest,
         })
@@ -222,10 +228,16 @@ impl Context {
         let rules = query::device_rules(view, device)?;
         let volumes = query::device(view, device)?.map(|record| record.volumes).unwrap_or_default();
 
-        let volumes = volumes.iter().filter(|volume| due.contains(&volume.id));
-        let deferred =
-            volumes.filter_map(|volume| Some((volume.id, volume.rotation_deferred_until(&rules)?)));
-        Ok(deferred.filter(|(_, until)| *until > now).collect())
+        let mut deferrals = Vec::new();
+        for volume in &volumes {
+            if due.contains(&volume.id)
+                && let Some(until) = volume.rotation_deferred_until(&rules)
+                && until > now
+            {
+                deferrals.push((volume.id, until));
+            }
+        }
+        Ok(deferrals)
     }
 }
 

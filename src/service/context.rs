@@ -22,12 +22,23 @@ use super::audit::chain::ChainConflict;
 use super::proposing::rate_limit::RateLimiter;
 use super::{Counters, OperatorCertificates, Refusals, ServiceError, Usage};
 
-/// The state machine's result for one check-in with the position of its log entry, or `None` if
-/// the check-in was not stored.
-pub(super) type CheckInResult = Result<Option<(Accepted, Position)>, RaftError>;
+/// The result of one check-in; `None` if the check-in was not stored.
+pub(super) type CheckInResult = Result<Option<StoredCheckIn>, RaftError>;
 
-/// A check-in that waits for its batch, with the channel for its result.
-pub(super) type WaitingCheckIn = (CheckIn, oneshot::Sender<CheckInResult>);
+/// A check-in that the state machine has stored.
+pub(super) struct StoredCheckIn {
+    /// The state machine's result for the check-in.
+    pub(super) accepted: Accepted,
+    /// The position of its log entry.
+    pub(super) position: Position,
+}
+
+/// A check-in that waits for its batch.
+pub(super) struct WaitingCheckIn {
+    pub(super) check_in: CheckIn,
+    /// The channel for its result.
+    pub(super) sender: oneshot::Sender<CheckInResult>,
+}
 
 /// The timeouts for proposals, linearizable reads, local applies and membership changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -199,15 +210,11 @@ impl Context {
         key: Option<ProtectorId>,
         stale: bool,
     ) -> Result<Permit, ServiceError> {
-        // Before initialisation no caller has a role, and initialising is the only meaningful
-        // operation. A new server also reports the progress of its first snapshot to its own host.
-        let is_progress_query = || {
-            matches!((operation, caller.actor()), (Operation::GetStatus, Actor::Node(_)))
-                && self.consensus.incoming_snapshot().is_some()
-        };
+        // Before initialisation no caller has a role, so only two calls are allowed: the
+        // initialisation itself, and a new server's query for the progress of its first snapshot.
         if operation != Operation::InitCluster
             && !self.consensus.initialized()
-            && !is_progress_query()
+            && !self.is_progress_query(caller, operation)
         {
             return Err(ServiceError::NotInitialised);
         }
@@ -241,12 +248,18 @@ impl Context {
             }
         };
 
-        if let (Some(device), Actor::Operator(_) | Actor::Oidc(_) | Actor::Service(_)) =
-            (device, caller.actor())
-        {
+        let is_user =
+            matches!(caller.actor(), Actor::Operator(_) | Actor::Oidc(_) | Actor::Service(_));
+        if is_user && let Some(device) = device {
             self.check_scope(&permit, device)?;
         }
         Ok(permit)
+    }
+
+    /// Returns true if the call is a server's query for the progress of an incoming snapshot.
+    fn is_progress_query(&self, caller: &Caller, operation: Operation) -> bool {
+        matches!((operation, caller.actor()), (Operation::GetStatus, Actor::Node(_)))
+            && self.consensus.incoming_snapshot().is_some()
     }
 
     fn device_of(&self, key: ProtectorId) -> Result<Option<DeviceId>, ServiceError> {
@@ -262,8 +275,9 @@ impl Context {
         }
     }
 
-    /// Checks that the local grants are recent enough for a denial. Clients treat a denial as
-    /// final, so a node that is still replaying the log must send them to another node instead.
+    /// Checks that the local grants are recent enough to deny a call. Clients treat a denial as
+    /// final, so a node that is still replaying the log must send the client to another node
+    /// instead.
     pub(super) fn check_can_deny(&self) -> Result<(), ServiceError> {
         if self.consensus.apply_lag() > self.consensus.freshness_window() {
             return Err(ServiceError::CatchingUp);
@@ -274,10 +288,11 @@ impl Context {
     /// Waits until the local state has applied a committed entry. If the wait fails, the request
     /// has still taken effect, so the client must retry with the same request id.
     pub(super) async fn wait_applied(&self, position: Position) -> Result<(), ServiceError> {
-        let waited = self.consensus.wait_applied(position.index, self.deadlines.apply).await;
-        waited.map_err(|error| match error {
-            RaftError::Stopped(_) => ServiceError::Raft(error),
-            _ => ServiceError::Raft(RaftError::OutcomeUnknown),
+        self.consensus.wait_applied(position.index, self.deadlines.apply).await.map_err(|error| {
+            match error {
+                RaftError::Stopped(_) => ServiceError::Raft(error),
+                _ => ServiceError::Raft(RaftError::OutcomeUnknown),
+            }
         })
     }
 
@@ -286,11 +301,16 @@ impl Context {
     pub(super) async fn read(&self, stale: bool) -> Result<ReadPoint, ServiceError> {
         if stale {
             let lag = self.consensus.apply_lag();
-            let fresh = self.consensus.freshness();
-            let age = fresh.age.saturating_add(lag);
-            return Ok(ReadPoint { applied_index: fresh.applied_index, age });
+            let freshness = self.consensus.freshness();
+            let age = freshness.age.saturating_add(lag);
+            return Ok(ReadPoint { applied_index: freshness.applied_index, age });
         }
 
+        self.read_barrier().await
+    }
+
+    /// Prepares a linearizable read.
+    pub(super) async fn read_barrier(&self) -> Result<ReadPoint, ServiceError> {
         let barrier = self.consensus.read_barrier();
         let applied_index = tokio::time::timeout(self.deadlines.read, barrier)
             .await
@@ -306,10 +326,16 @@ impl Context {
         permit: &Permit,
         stale: bool,
     ) -> Result<ReadPoint, ServiceError> {
-        let read = self.read(stale).await?;
-        if !stale {
-            self.check_permit(permit)?;
-        }
+        if stale { self.read(stale).await } else { self.read_barrier_permitted(permit).await }
+    }
+
+    /// Prepares a linearizable read, then re-checks the caller's `permit`.
+    pub(super) async fn read_barrier_permitted(
+        &self,
+        permit: &Permit,
+    ) -> Result<ReadPoint, ServiceError> {
+        let read = self.read_barrier().await?;
+        self.check_permit(permit)?;
         Ok(read)
     }
 
@@ -319,7 +345,7 @@ impl Context {
         permit: &Permit,
         read: impl FnOnce(&StateStore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ServiceError> {
-        self.read_permitted(permit, false).await?;
+        self.read_barrier_permitted(permit).await?;
         self.scan(read).await
     }
 

@@ -52,13 +52,16 @@ impl Context {
         let id = decide.approval;
         let approve = decide.approve;
         let body = CommandBody::DecideApproval(decide);
-        let done = self.change(permit, request_id, body).await?;
-        self.wait_applied(done.position).await?;
+        let change = self.change(permit, request_id, body).await?;
+        self.wait_applied(change.position).await?;
 
         // By the time of a late retry, the approval may have expired and been removed.
         let stored = query::approval(self.consensus().state_store(), id)?;
-        let until = stored.filter(|_| approve).map(|approval| approval.expires_at);
-        Ok((until, done.position))
+        let until = match stored {
+            Some(approval) if approve => Some(approval.expires_at),
+            Some(_) | None => None,
+        };
+        Ok((until, change.position))
     }
 
     /// Lists at most `limit` approval requests in the caller's scope, ordered by number and
@@ -69,7 +72,7 @@ impl Context {
         after: Option<ApprovalId>,
         limit: usize,
     ) -> Result<Vec<ListedApproval>, ServiceError> {
-        self.read_permitted(permit, false).await?;
+        self.read_barrier_permitted(permit).await?;
         let scope = self.scope(permit)?;
         self.scan(move |view| approvals_in_scope(view, after, limit, &scope)).await
     }
@@ -79,7 +82,7 @@ impl Context {
         &self,
         permit: &Permit,
     ) -> Result<DisclosureStatus, ServiceError> {
-        self.read_permitted(permit, false).await?;
+        self.read_barrier_permitted(permit).await?;
 
         let view = self.consensus().state_store();
         let record = query::disclosure_policy(view)?.ok_or(ServiceError::NotInitialised)?;
@@ -122,9 +125,9 @@ fn approvals_in_scope(
     scope: &DeviceScope,
 ) -> Result<Vec<ListedApproval>, StoreError> {
     let max_scanned = usize::try_from(limits::MAX_APPROVALS).unwrap_or(usize::MAX);
-    let mut listed = Vec::new();
+    let mut approvals = Vec::new();
     for approval in query::approvals(view, after, max_scanned)? {
-        let mut is_listed = listed.len() < limit;
+        let mut is_listed = approvals.len() < limit;
         for key_ref in approval.keys() {
             is_listed = is_listed && query::covers_key(view, scope, key_ref)?;
         }
@@ -141,13 +144,14 @@ fn approvals_in_scope(
 
         let host_name = summaries.first().map(|(_, key)| key.host_name.clone()).unwrap_or_default();
         summaries.sort_by_key(|(_, key)| key.boot_order);
-        let named = summaries
+        let keys = summaries
             .into_iter()
-            .map(|(key, summary)| NamedKey { key, mount_point: summary.mount_point });
+            .map(|(key, summary)| NamedKey { key, mount_point: summary.mount_point })
+            .collect();
 
         let lost = query::lost_mark(view, approval.keys())?;
-        listed.push(ListedApproval { approval, lost, host_name, keys: named.collect() });
+        approvals.push(ListedApproval { approval, lost, host_name, keys });
     }
 
-    Ok(listed)
+    Ok(approvals)
 }

@@ -47,7 +47,7 @@ impl Counters {
 
     /// Counts a disclosure that the state machine rejected because of a quota or for lack of a
     /// usable approval. Other rejections are not counted.
-    pub(super) fn disclosure_refused(&self, rejection: &Rejection) {
+    pub(super) fn count_refused_disclosure(&self, rejection: &Rejection) {
         match rejection {
             Rejection::QuotaExceeded { .. } => self.over_quota.fetch_add(1, Ordering::Relaxed),
             Rejection::ApprovalRequired
@@ -85,7 +85,7 @@ impl Counters {
         self.replaced_keys_failed.load(Ordering::Relaxed)
     }
 
-    pub(super) fn self_tested(&self, test: &SelfTest) {
+    pub(super) fn record_self_test(&self, test: &SelfTest) {
         self.self_tested.fetch_add(test.tested, Ordering::Relaxed);
         self.self_test_failed.store(!test.passed(), Ordering::Relaxed);
 
@@ -115,27 +115,27 @@ impl Counters {
         self.root_keys_given.load(Ordering::Relaxed)
     }
 
-    pub(super) fn root_key_given(&self) {
+    pub(super) fn count_root_key_given(&self) {
         self.root_keys_given.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn refused(&self) {
+    pub(super) fn count_refusal(&self) {
         self.refusals.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn enrolled(&self) {
+    pub(super) fn count_enrolment(&self) {
         self.enrolments.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn enrolment_refused(&self) {
+    pub(super) fn count_refused_enrolment(&self) {
         self.enrolments_refused.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn renewed(&self) {
+    pub(super) fn count_renewal(&self) {
         self.renewals.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn disclosed(&self, by_approval: bool) {
+    pub(super) fn count_disclosure(&self, by_approval: bool) {
         self.disclosures.fetch_add(1, Ordering::Relaxed);
         self.by_approval.fetch_add(by_approval.into(), Ordering::Relaxed);
     }
@@ -149,7 +149,7 @@ pub struct SelfTest {
     /// The first eight digits of the id of each volume's newest key that failed to decrypt in the
     /// self-test.
     pub failed: Vec<String>,
-    /// Those of `failed` whose failure cannot be attributed to their device.
+    /// The keys in `failed` whose failure cannot be blamed on the device that sent them.
     pub damaged: Vec<String>,
     /// The host name and the id of each device whose newest key was received undecryptable.
     pub devices: Vec<String>,

@@ -79,7 +79,7 @@ impl Context {
         device: DeviceId,
         read: impl FnOnce(&StateStore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ServiceError> {
-        self.read_permitted(permit, false).await?;
+        self.read_barrier_permitted(permit).await?;
         self.check_scope(permit, device)?;
         self.scan(read).await
     }
@@ -107,8 +107,9 @@ impl Context {
         Ok((KnownDevice::evaluate(view, &policy, device, groups, self.cluster_time())?, read))
     }
 
-    /// Returns the state of network unlock for a device that [`Self::device`] has returned. A
-    /// source address is part of an audit record, so it needs the same permission as the evidence.
+    /// Returns the state of network unlock for a device that [`Self::device`] has returned. The
+    /// source addresses of the answers come from audit records, so showing them requires the same
+    /// right as reading the evidence about the device.
     pub async fn unlock_overview(
         &self,
         permit: &Permit,
@@ -131,20 +132,20 @@ impl Context {
         name: SearchTerm,
         purpose: NamePurpose,
     ) -> Result<(Option<DeviceId>, Vec<KnownDevice>), ServiceError> {
-        self.read_permitted(permit, false).await?;
+        self.read_barrier_permitted(permit).await?;
 
         let scope = self.scope(permit)?;
         let now = self.cluster_time();
         self.scan(move |view| {
-            let resolved = query::resolve_device(view, &name, purpose, &scope)?;
+            let resolution = query::resolve_device(view, &name, purpose, &scope)?;
             let (_, policy) = query::compliance_policy(view)?;
 
             let mut matches = Vec::new();
-            for device in resolved.matches.into_iter().take(limits::MAX_REPLY_DEVICES) {
+            for device in resolution.matches.into_iter().take(limits::MAX_REPLY_DEVICES) {
                 let groups = query::groups_of(view, device.id)?;
                 matches.push(KnownDevice::evaluate(view, &policy, device, groups, now)?);
             }
-            Ok((resolved.selected, matches))
+            Ok((resolution.selected, matches))
         })
         .await
     }
@@ -160,33 +161,40 @@ impl Context {
         permit: &Permit,
         after: Option<DeviceId>,
         limit: usize,
-        DeviceFilter { group, search, state }: DeviceFilter,
+        filter: DeviceFilter,
         stale: bool,
     ) -> Result<DevicePage, ServiceError> {
+        let DeviceFilter { group, search, state } = filter;
         let read = self.read_permitted(permit, stale).await?;
         let scope = self.scope(permit)?;
         let is_unfiltered =
             group.is_none() && search.is_none() && state.is_none() && !scope.is_limited();
         self.check_group_filter(permit, group.as_ref())?;
 
-        let matches_groups = move |groups: &BTreeSet<GroupName>| match &group {
-            Some(group) => groups.contains(group),
-            None => scope.covers(groups),
-        };
         let now = self.cluster_time();
-        let scanned = self.scan(move |view| {
+        self.scan(move |view| {
             let max_scanned = if is_unfiltered { limit } else { MAX_SCANNED_DEVICES.max(limit) };
             let search = search.as_ref();
-            let (devices, last_scanned) =
-                query::devices_in(view, after, limit, max_scanned, search, state, matches_groups)?;
+            let query::ScannedDevices { devices: matches, last_scanned } = query::devices_in(
+                view,
+                after,
+                limit,
+                max_scanned,
+                search,
+                state,
+                |groups: &BTreeSet<GroupName>| match &group {
+                    Some(group) => groups.contains(group),
+                    None => scope.covers(groups),
+                },
+            )?;
 
             let (_, policy) = query::compliance_policy(view)?;
-            let judge =
-                |(device, groups)| KnownDevice::evaluate(view, &policy, device, groups, now);
-            Ok((devices.into_iter().map(judge).collect::<Result<_, _>>()?, last_scanned))
-        });
-
-        let (devices, last_scanned) = scanned.await?;
-        Ok(DevicePage { devices, last_scanned, read })
+            let mut devices = Vec::new();
+            for (device, groups) in matches {
+                devices.push(KnownDevice::evaluate(view, &policy, device, groups, now)?);
+            }
+            Ok(DevicePage { devices, last_scanned, read })
+        })
+        .await
     }
 }

@@ -41,6 +41,13 @@ pub struct IssuedCertificate {
     pub position: Position,
 }
 
+/// The certificate that an enrolment or a renewal has committed.
+struct CommittedCertificate {
+    certificate: IssuedCertificate,
+    /// Whether the request was a retry, which gets the certificate of the earlier attempt.
+    is_retry: bool,
+}
+
 /// An agent CA without its private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentCaView {
@@ -79,23 +86,25 @@ impl EnrolmentService {
         address: Option<IpAddr>,
         csr: &[u8],
     ) -> Result<IssuedCertificate, ServiceError> {
-        let enrolled = self.try_enrol(request_id, token, firmware_uuid, address, csr).await;
-        match &enrolled {
-            Ok((_, false)) => self.context.counters().enrolled(),
+        let result = self.try_enrol(request_id, token, firmware_uuid, address, csr).await;
+        match &result {
+            Ok(CommittedCertificate { is_retry: false, .. }) => {
+                self.context.counters().count_enrolment()
+            }
             Err(ServiceError::Rejected(rejection)) => {
-                self.context.counters().enrolment_refused();
+                self.context.counters().count_refused_enrolment();
                 let reason = rejection.reason();
                 let token = token.id();
                 tracing::info!(%token, reason, "refused an enrolment");
             }
             Err(ServiceError::Csr(error)) => {
-                self.context.counters().enrolment_refused();
+                self.context.counters().count_refused_enrolment();
                 self.context.count_unauthenticated(address, ENROL_OPERATION, error.reason());
             }
-            Ok((_, true)) | Err(_) => {}
+            Ok(CommittedCertificate { is_retry: true, .. }) | Err(_) => {}
         }
 
-        enrolled.map(|(issued, _)| issued)
+        Ok(result?.certificate)
     }
 
     async fn try_enrol(
@@ -105,22 +114,22 @@ impl EnrolmentService {
         firmware_uuid: Option<FirmwareUuid>,
         address: Option<IpAddr>,
         csr: &[u8],
-    ) -> Result<(IssuedCertificate, bool), ServiceError> {
+    ) -> Result<CommittedCertificate, ServiceError> {
         if !self.context.consensus().initialized() {
             return Err(ServiceError::NotInitialised);
         }
 
         // A caller without a known token is stopped here, before any of its input is parsed, signed
         // or written to the Raft log.
-        let known = self.find_token(token, address).await?;
+        let stored_token = self.find_token(token, address).await?;
 
-        // The device has no name yet, so its request may not ask for one.
+        // The device has no id yet, so its CSR must not request a URI.
         let public_key = read_csr(csr, "")?;
-        let device = DeviceId::assigned(known.id, &public_key);
+        let device = DeviceId::assigned(stored_token.id, &public_key);
         let certificate = self.sign(device, public_key).await?;
 
-        let refusal = self.predict_rejection(&known, device, &certificate)?;
-        let claim = self.reserve_record(known.id, device, address, refusal)?;
+        let refusal = self.predict_rejection(&stored_token, device, &certificate)?;
+        let claim = self.reserve_record(stored_token.id, device, address, refusal)?;
 
         let body = CommandBody::Enrol(Enrol {
             token: token.id(),
@@ -129,20 +138,21 @@ impl EnrolmentService {
             firmware_uuid,
             certificate,
         });
-        let enrolled = self
+        let result = self
             .commit_certificate(self.context.node_proposer_for(address), request_id, body)
             .await;
 
-        let is_bounded = match &enrolled {
-            // A new enrolment is already bounded by the number of devices that the token admits.
-            Ok((_, repeated)) => !repeated,
+        let needs_no_rate_limit = match &result {
+            // New enrolments are already limited by the number of devices that the token admits.
+            Ok(committed) => !committed.is_retry,
+            // The proposal has stored nothing, unless its outcome is unknown.
             Err(ServiceError::Raft(error)) => *error != RaftError::OutcomeUnknown,
             Err(_) => false,
         };
-        if is_bounded {
+        if needs_no_rate_limit {
             claim.refund();
         }
-        enrolled
+        result
     }
 
     /// Predicts from the local state why the state machine will reject an enrolment, if it will. A
@@ -152,11 +162,13 @@ impl EnrolmentService {
         &self,
         token: &Token,
         device: DeviceId,
-        new: &DeviceCertificate,
+        certificate: &DeviceCertificate,
     ) -> Result<Option<Rejection>, ServiceError> {
-        let known = query::enrolment(self.context.consensus().state_store(), device)?;
-        let repeated = known.is_some_and(|known| known.was_enrolled_with(token.id, new));
-        Ok(token.admits(self.context.cluster_time()).err().filter(|_| !repeated))
+        let enrolment = query::enrolment(self.context.consensus().state_store(), device)?;
+        if enrolment.is_some_and(|enrolment| enrolment.was_enrolled_with(token.id, certificate)) {
+            return Ok(None);
+        }
+        Ok(token.admits(self.context.cluster_time()).err())
     }
 
     /// Reserves rate-limit capacity for an enrolment's record. An enrolment that will be rejected
@@ -197,15 +209,15 @@ impl EnrolmentService {
         };
         let caller = permit.caller();
 
-        // A report's response may have told the device to renew before this node applied the
-        // entry that caused it.
-        self.context.read(false).await?;
+        // Catch up first. The response to a report may have told the device to renew because of a
+        // log entry that this node has not applied yet.
+        self.context.read_barrier().await?;
         self.refuse_shared(device)?;
         self.refuse_early(caller)?;
 
         let certificate = self.sign_renewal(device, csr).await.inspect_err(|error| {
             if let ServiceError::Csr(error) = error {
-                self.context.counters().enrolment_refused();
+                self.context.counters().count_refused_enrolment();
                 self.context.count_denied(
                     caller.origin(),
                     permit.operation().name(),
@@ -221,29 +233,30 @@ impl EnrolmentService {
             old_not_after: caller.not_after(),
             expired: false,
         });
-        let renewed = self.commit_certificate(permit.into(), request_id, body).await;
+        let result = self.commit_certificate(permit.into(), request_id, body).await;
 
-        match &renewed {
-            Ok(_) => self.context.counters().renewed(),
-            Err(ServiceError::Rejected(_)) => self.context.counters().enrolment_refused(),
+        match &result {
+            Ok(_) => self.context.counters().count_renewal(),
+            Err(ServiceError::Rejected(_)) => self.context.counters().count_refused_enrolment(),
             Err(_) => {}
         }
-        renewed.map(|(issued, _)| issued)
+        Ok(result?.certificate)
     }
 
-    /// Rejects a renewal for a shared record, as the state machine would. Its machines keep trying,
-    /// and their attempts must not add records.
+    /// Rejects a renewal for a device id that several machines share, as the state machine would.
+    /// These machines keep retrying, and rejecting them here keeps their attempts from adding audit
+    /// records.
     fn refuse_shared(&self, device: DeviceId) -> Result<(), ServiceError> {
-        let known = query::device(self.context.consensus().state_store(), device)?;
-        match known {
-            Some(known) if known.is_shared => Err(Rejection::DeviceIdShared.into()),
+        let record = query::device(self.context.consensus().state_store(), device)?;
+        match record {
+            Some(record) if record.is_shared => Err(Rejection::DeviceIdShared.into()),
             _ => Ok(()),
         }
     }
 
-    /// Rejects a device certificate renewal before two thirds of the certificate's lifetime, unless
-    /// the device must move to a newer CA, as the state machine would. Devices may try every day,
-    /// and those attempts must not add records.
+    /// Rejects a renewal before two thirds of the certificate's lifetime have passed, unless the
+    /// device must move to a newer CA. The state machine has the same rule. Devices may try every
+    /// day, and rejecting them here keeps their attempts from adding audit records.
     fn refuse_early(&self, caller: &Caller) -> Result<(), ServiceError> {
         let from = caller.not_before().two_thirds_to(caller.not_after());
         let now = self.context.cluster_time();
@@ -265,11 +278,11 @@ impl EnrolmentService {
         token: &EnrolmentToken,
         address: Option<IpAddr>,
     ) -> Result<Token, ServiceError> {
-        if let Some(known) = self.find_token_locally(token)? {
-            return Ok(known);
+        if let Some(stored_token) = self.find_token_locally(token)? {
+            return Ok(stored_token);
         }
 
-        self.context.read(false).await?;
+        self.context.read_barrier().await?;
         self.find_token_locally(token)?.ok_or_else(|| {
             self.context.count_unauthenticated(
                 address,
@@ -281,8 +294,8 @@ impl EnrolmentService {
     }
 
     fn find_token_locally(&self, token: &EnrolmentToken) -> Result<Option<Token>, ServiceError> {
-        let known = query::token(self.context.consensus().state_store(), token.id())?;
-        Ok(known.filter(|known| known.digest == token.digest()))
+        let stored_token = query::token(self.context.consensus().state_store(), token.id())?;
+        Ok(stored_token.filter(|stored_token| stored_token.digest == token.digest()))
     }
 
     async fn sign_renewal(
@@ -299,8 +312,9 @@ impl EnrolmentService {
         device: DeviceId,
         public_key: CertificateKey,
     ) -> Result<DeviceCertificate, ServiceError> {
-        let newest = query::agent_cas(self.context.consensus().state_store())?.pop();
-        let newest = newest.ok_or(ServiceError::NoAgentCa)?;
+        let newest = query::agent_cas(self.context.consensus().state_store())?
+            .pop()
+            .ok_or(ServiceError::NoAgentCa)?;
 
         let mut decryptor = self.sealing.decryptor()?;
         if agent_ca_number(decryptor.as_ref())? != Some(newest.number) {
@@ -326,13 +340,13 @@ impl EnrolmentService {
     }
 
     /// Proposes an enrolment or renewal command, and returns the device certificate that was
-    /// committed. The flag is true for a retry, which gets the certificate of the earlier attempt.
+    /// committed.
     async fn commit_certificate(
         &self,
         proposer: Proposer,
         request_id: RequestId,
         body: CommandBody,
-    ) -> Result<(IssuedCertificate, bool), ServiceError> {
+    ) -> Result<CommittedCertificate, ServiceError> {
         let answer = self.context.propose_as(proposer, request_id, body).await?;
         let Accepted::Enrolled(enrolled) = answer.accepted else {
             return Err(ServiceError::Unexpected("wrong result type for an enrolment command"));
@@ -341,12 +355,13 @@ impl EnrolmentService {
 
         let cas = query::agent_cas(self.context.consensus().state_store())?;
         let ca = cas.into_iter().find(|ca| ca.number == agent_ca);
-        // A repeated response may refer to a CA that this node has not applied yet. The client then
-        // retries.
+        // The response to a retry may refer to a CA that this node has not applied yet. Report an
+        // unknown outcome, so that the client retries.
         let ca = ca.ok_or(RaftError::OutcomeUnknown)?;
 
         let chain = [certificate, ca.certificate];
-        Ok((IssuedCertificate { chain, not_after, position: answer.position }, repeated))
+        let certificate = IssuedCertificate { chain, not_after, position: answer.position };
+        Ok(CommittedCertificate { certificate, is_retry: repeated })
     }
 
     /// Creates the first or the next agent CA.
@@ -356,26 +371,28 @@ impl EnrolmentService {
         request_id: RequestId,
         number: u32,
     ) -> Result<(AgentCaView, Position), ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         self.context.refuse_sealed()?;
 
         let root = self.sealing.root_key().await?;
-        let keyring = query::keyring(self.context.consensus().state_store())?;
-        let keyring = keyring.ok_or(ServiceError::NotInitialised)?;
+        let keyring = query::keyring(self.context.consensus().state_store())?
+            .ok_or(ServiceError::NotInitialised)?;
 
-        // The CA must also be valid if a clock that is ahead is corrected.
+        // Start the CA's validity no later than the time that the cluster has accepted. If this
+        // clock is ahead and is later corrected, the CA is then still valid.
         let now = self.context.now().min(self.context.consensus().current_meta().accepted_time());
         let cluster = self.context.cluster();
-        // No node could unwrap a key that was wrapped with the wrong root key.
+        // Verify the root key first, because no node could unwrap a CA key that was wrapped with
+        // the wrong root key.
         root.check(cluster, &keyring.root_check)
             .map_err(|error| ServiceError::Sealed(error.to_string()))?;
 
-        let created = AgentCaParts::create(&root, cluster, number, now, &mut system_rng())
+        let parts = AgentCaParts::create(&root, cluster, number, now, &mut system_rng())
             .map_err(|_| ServiceError::Unexpected("failed to generate an agent CA"))?;
         let ca = AgentCa {
             number,
-            certificate: created.certificate,
-            private_key: Wrapped(created.private_key),
+            certificate: parts.certificate,
+            private_key: Wrapped(parts.private_key),
         };
 
         let root_check = keyring.root_check;
@@ -389,21 +406,26 @@ impl EnrolmentService {
 
         self.context.wait_applied(answer.position).await?;
         refresh_sealing(&self.context, &self.sealing).await?;
-        let cas = self.known_agent_cas()?;
-        let ca = cas.into_iter().find(|ca| ca.number == number);
-        Ok((ca.ok_or(ServiceError::Unexpected("the new CA is not there"))?, answer.position))
+        let ca = self
+            .known_agent_cas()?
+            .into_iter()
+            .find(|ca| ca.number == number)
+            .ok_or(ServiceError::Unexpected("the new CA is not there"))?;
+        Ok((ca, answer.position))
     }
 
     /// Returns the agent CAs, oldest first.
     pub async fn agent_cas(&self, permit: &Permit) -> Result<Vec<AgentCaView>, ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         self.known_agent_cas()
     }
 
     fn known_agent_cas(&self) -> Result<Vec<AgentCaView>, ServiceError> {
-        let cas = query::agent_cas(self.context.consensus().state_store())?.into_iter();
-        let view = |ca: AgentCa| AgentCaView { number: ca.number, certificate: ca.certificate };
-        Ok(cas.map(view).collect())
+        let cas = query::agent_cas(self.context.consensus().state_store())?
+            .into_iter()
+            .map(|ca| AgentCaView { number: ca.number, certificate: ca.certificate })
+            .collect();
+        Ok(cas)
     }
 
     /// Issues an enrolment token.
@@ -415,12 +437,12 @@ impl EnrolmentService {
     ) -> Result<IssuedToken, ServiceError> {
         let id = issue.id;
         let body = CommandBody::IssueToken(issue);
-        let done = self.context.change(permit, request_id, body).await?;
-        self.context.wait_applied(done.position).await?;
+        let change = self.context.change(permit, request_id, body).await?;
+        self.context.wait_applied(change.position).await?;
 
-        let token = query::token(self.context.consensus().state_store(), id)?;
-        let token = token.ok_or(ServiceError::Unexpected("the new token is not there"))?;
-        Ok(IssuedToken { expires_at: token.expires_at, position: done.position })
+        let token = query::token(self.context.consensus().state_store(), id)?
+            .ok_or(ServiceError::Unexpected("the new token is not there"))?;
+        Ok(IssuedToken { expires_at: token.expires_at, position: change.position })
     }
 }
 
@@ -439,12 +461,13 @@ fn sign_with_agent_ca(
     public_key: &CertificateKey,
     now: Timestamp,
 ) -> Result<SignedDeviceCertificate, ServiceError> {
-    let ca =
-        decryptor.agent_ca().map_err(agent_ca_integrity_error)?.filter(|ca| ca.number() == number);
-    let not_here = || ServiceError::Sealed(format!("agent CA {number} is not unlocked here"));
+    let ca = decryptor
+        .agent_ca()
+        .map_err(agent_ca_integrity_error)?
+        .filter(|ca| ca.number() == number)
+        .ok_or_else(|| ServiceError::Sealed(format!("agent CA {number} is not unlocked here")))?;
 
-    let signed = ca.ok_or_else(not_here)?.sign(device, public_key, now, &mut system_rng());
-    signed.map_err(|error| match error {
+    ca.sign(device, public_key, now, &mut system_rng()).map_err(|error| match error {
         CryptoError::AgentCaExpired(_) => ServiceError::AgentCaExpired,
         _ => ServiceError::Unexpected("a certificate can't be signed"),
     })

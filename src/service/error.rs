@@ -34,11 +34,11 @@ pub enum ServiceError {
     /// applied. This is an error so that no client can take it for success.
     #[error("{}", pending_message(.0))]
     ChangePending(Held),
-    /// The issue of an enrolment token is a pending change. Only the caller has the secret, so it
-    /// needs the addresses for the set-up file now.
+    /// The issue of an enrolment token is a pending change. Only the caller has the token's secret,
+    /// so the caller must write the set-up file now, and needs the server addresses for that.
     #[error("{}", pending_message(.held))]
     TokenPending { held: Held, servers: Vec<String> },
-    /// No domain controller answered. The text has the fault of each.
+    /// No domain controller answered. The text lists the fault of each domain controller.
     #[error("no domain controller answers: {0}")]
     Directory(String),
     /// A device was deleted between two reads of the call. A retry succeeds.
@@ -60,7 +60,7 @@ pub enum ServiceError {
     Raft(#[from] RaftError),
     /// This node has had no recent contact with a quorum, so its state is too stale to base a
     /// decision on.
-    #[error("no contact with a quorum {}", since(*age))]
+    #[error("no contact with a quorum {}", format_time_without_contact(*age))]
     NoQuorumContact {
         /// Time since this node's last quorum contact; `Duration::MAX` if there has been none since
         /// startup.
@@ -144,7 +144,8 @@ pub enum ServiceError {
 impl From<StoreError> for ServiceError {
     fn from(error: StoreError) -> Self {
         match error {
-            // Every `Store` error is a local fault that stops the node.
+            // A concurrent deletion must not become a `Store` error, because every `Store` error is
+            // a local fault that stops the node.
             StoreError::Deleted => Self::DeletedMeanwhile,
             fault => Self::Store(fault),
         }
@@ -153,23 +154,25 @@ impl From<StoreError> for ServiceError {
 
 fn pending_message(held: &Held) -> String {
     let id = held.id;
-    let at = utc(held.effective_at);
-    let message = match held.needs_approval {
-        true => format!(
+    let time = format_utc(held.effective_at);
+    let mut message = if held.needs_approval {
+        format!(
             "NOT APPLIED YET: this needs two administrators, so it is pending as change {id}. It \
-             expires at {at} unless another administrator reviews it and runs `holdfast approval \
-             change approve {id}`"
-        ),
-        false => format!(
+             expires at {time} unless another administrator reviews it and runs `holdfast \
+             approval change approve {id}`"
+        )
+    } else {
+        format!(
             "NOT APPLIED YET: this destroys data, so the whole command is pending as change {id}. \
-             It takes effect at {at} unless an administrator runs `holdfast approval change cancel \
-             {id}`"
-        ),
+             It takes effect at {time} unless an administrator runs `holdfast approval change \
+             cancel {id}`"
+        )
     };
 
-    held.replaced
-        .iter()
-        .fold(message, |text, old| format!("{text}. It replaces pending change {old}"))
+    for old in &held.replaced {
+        message = format!("{message}. It replaces pending change {old}");
+    }
+    message
 }
 
 impl ServiceError {
@@ -219,14 +222,14 @@ impl ShareError {
 }
 
 /// Formats a time in RFC 3339, to the second.
-fn utc(time: Timestamp) -> String {
+fn format_utc(time: Timestamp) -> String {
     let seconds = i64::try_from(time.as_millis() / 1000).unwrap_or(i64::MAX);
     jiff::Timestamp::from_second(seconds).unwrap_or(jiff::Timestamp::MAX).to_string()
 }
 
 /// Formats the time without quorum contact for an error message. [`Duration::MAX`] means that there
 /// has never been contact.
-fn since(age: Duration) -> String {
+fn format_time_without_contact(age: Duration) -> String {
     match age {
         Duration::MAX => "since this server started".to_owned(),
         age => format!("for {:.1} s", age.as_secs_f64()),

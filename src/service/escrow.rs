@@ -9,12 +9,12 @@ use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_core::crypto::{EscrowPublicKey, NodeSigner, ReceiptFields};
 use holdfast_core::domain::{ClusterId, NodeId, RequestId};
-use holdfast_state::{Accepted, CommandBody, EpochRecord, Escrow, ReceiptBody, query};
+use holdfast_state::{Accepted, CommandBody, Escrow, ReceiptBody, query};
 use tokio::sync::watch;
 
 use super::{Context, Sealing, ServiceError};
 use import::ImportThrottle;
-use receipts::ReceiptBatchSigner;
+use receipts::{ReceiptBatchSigner, ReceiptSignature};
 
 /// The escrow public key, with the signature that binds it to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,14 +64,18 @@ impl EscrowService {
 
     /// Returns the newest escrow key from the local state. The key is signed, so a stale read is
     /// harmless. An unsealed node only returns a key whose private half it has decrypted. A sealed
-    /// node relies on the node that created the epoch, which checked that before storing it.
+    /// node cannot test that, and relies on the test that the epoch's creator made before storing
+    /// the epoch.
     pub fn escrow_key(&self, _: &Permit) -> Result<SignedEscrowKey, ServiceError> {
-        let keyring = query::keyring(self.context.consensus().state_store())?;
-        let keyring = keyring.ok_or(ServiceError::NotInitialised)?;
+        let keyring = query::keyring(self.context.consensus().state_store())?
+            .ok_or(ServiceError::NotInitialised)?;
 
-        let opened = self.sealing.newest_unlocked_epoch();
-        let is_usable = |epoch: &&EpochRecord| opened.is_none_or(|opened| epoch.epoch <= opened);
-        let epoch = keyring.epochs.iter().rfind(is_usable).ok_or(ServiceError::NotInitialised)?;
+        let newest_unlocked = self.sealing.newest_unlocked_epoch();
+        let epoch = keyring
+            .epochs
+            .iter()
+            .rfind(|record| newest_unlocked.is_none_or(|newest| record.epoch <= newest))
+            .ok_or(ServiceError::NotInitialised)?;
 
         Ok(SignedEscrowKey {
             key: EscrowPublicKey {
@@ -113,9 +117,11 @@ impl EscrowService {
             audit_hash: body.audit.hash,
             escrowed_at: body.escrowed_at,
         };
-        let signed = self.receipts.sign(receipt_fields).await;
-        let (signature, signer) =
-            signed.ok_or(ServiceError::Unexpected("a receipt can't be signed"))?;
+        let ReceiptSignature { signature, signer } = self
+            .receipts
+            .sign(receipt_fields)
+            .await
+            .ok_or(ServiceError::Unexpected("a receipt can't be signed"))?;
 
         Ok(SignedReceipt {
             cluster: self.context.cluster(),

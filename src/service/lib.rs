@@ -31,7 +31,8 @@ pub use access::login_attempts::{FailureReservation, PausedPorts};
 pub use access::operator_certificates::{OperatorCertificates, SeenCertificate, Usage};
 pub use access::renewal::DueOperator;
 pub use audit::chain::{ChainMismatch, RecordPresence};
-pub use audit::refusals::{MAX_REFUSAL_KINDS, Refusals};
+pub use audit::forwarding::MailProgress;
+pub use audit::refusals::{MAX_REFUSAL_KINDS, RefusalBatch, Refusals};
 pub use audit::{AuditService, Filter, Head, Listing, SignedCheckpoint, local_checkpoint};
 pub use cluster::backup::{
     BackupCheckError, BackupService, check_chain, check_keys, count_devices,
@@ -39,9 +40,11 @@ pub use cluster::backup::{
 pub use cluster::fence::{Fence, FenceRefusal};
 pub use cluster::rehearsal::Rehearsal;
 pub use cluster::settings::{SettingSecrets, SettingsChange};
-pub use cluster::{ClusterService, InitCluster, MAX_INITIAL_NODES, NodeSpec, SplitRootKey, Status};
+pub use cluster::{
+    ClusterService, FinishedUpgrade, InitCluster, MAX_INITIAL_NODES, NodeSpec, SplitRootKey, Status,
+};
 pub use compliance::evidence::SignedEvidence;
-pub use compliance::exemptions::{ExemptionFilter, ListedExemption};
+pub use compliance::exemptions::{ExemptionFilter, ExemptionList, ListedExemption};
 pub use compliance::export::Export;
 pub use compliance::report::{ReportHeader, ReportService, ReportStream};
 pub use compliance::{ReportResponse, VisiblePolicy};
@@ -71,7 +74,7 @@ pub use keyring::unseal_command::{UnsealCommand, UnsealCommandError};
 pub use keyring::unsealing::KEY_SHARE_TTL;
 pub use network_unlock::NetworkUnlockService;
 pub use proposing::rate_limit::TOO_MANY_RECORDS;
-pub use proposing::{Changed, ProposalResult};
+pub use proposing::{Changed, ProposalResult, ReplacingChange};
 pub use recovery::{DisclosedKey, Disclosure, KeyDisclosureService};
 pub use retention::ScheduledDeletion;
 pub use retention::erasure::ErasureStatus;

@@ -1,7 +1,8 @@
 //! Network unlock: answers the anonymous requests of booting machines, and creates bindings.
 //!
-//! A server answers only from its own state, after a read barrier or a commit that began after the
-//! request had arrived, and only if that state already contains the audit record.
+//! A server answers only from its own state, and only under two conditions. The state must be
+//! confirmed by a read barrier or a commit that began after the request arrived. And the state must
+//! already contain the audit record of the answer.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -44,12 +45,13 @@ impl NetworkUnlockService {
         device: DeviceId,
         volume: VolumeId,
     ) -> Result<Point, ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         self.context.refuse_sealed()?;
 
-        let keyring = query::keyring(self.context.consensus().state_store())?;
-        let newest = keyring.and_then(|mut keyring| keyring.epochs.pop());
-        let epoch = newest.ok_or(ServiceError::NotInitialised)?.epoch;
+        let epoch = query::keyring(self.context.consensus().state_store())?
+            .and_then(|mut keyring| keyring.epochs.pop())
+            .ok_or(ServiceError::NotInitialised)?
+            .epoch;
 
         let nonce = holdfast_core::runtime::random_uuid().into_bytes();
         let public_key = self.exchange_key(epoch, device, volume, &nonce)?.public_key();
@@ -87,10 +89,11 @@ impl NetworkUnlockService {
         request: &ExchangeRequest,
         address: IpAddr,
     ) -> Result<Point, ServiceError> {
-        // The binding may be newer than the local state. Anyone can invent an id, so such a request
-        // is not held, and does not compete with the others.
+        // The binding may be newer than the local state, so catch up once before rejecting it.
+        // Anyone can invent an id, so a request for an unknown binding is not held, and does not
+        // compete with the held requests.
         if !self.knows(request)? {
-            self.context.read(false).await?;
+            self.context.read_barrier().await?;
             if !self.knows(request)? {
                 return Err(Rejection::UnknownBinding.into());
             }
@@ -120,20 +123,17 @@ impl NetworkUnlockService {
     ) -> Result<Point, ServiceError> {
         let _slot = self.decisions.acquire().await;
         let ExchangeRequest { device, binding, point } = *request;
-        let decide = |meta: &StateMeta| -> Result<UnlockDecision, ServiceError> {
-            let store = self.context.consensus().state_store();
-            let decision = query::unlock_decision(store, meta, device, binding, address)?;
-            Ok(decision.ok_or(Rejection::UnknownBinding)?)
-        };
 
         if !bug_injection::is(InjectedBug::UnlockFromLocalState) {
-            self.context.read(false).await?;
+            self.context.read_barrier().await?;
         }
         self.context.check_chain()?;
 
-        let mut decision = decide(&self.context.consensus().current_meta())?;
+        let mut decision =
+            self.decide(&self.context.consensus().current_meta(), request, address)?;
         loop {
-            // The key is derived first, so that a server without it does not audit an answer.
+            // Derive the key first, so that a server that lacks the key fails before it audits an
+            // answer.
             let key = match decision.result {
                 Ok(key) => Ok(self.exchange_key(key.epoch, device, key.volume, &key.nonce)?),
                 Err(refusal) => Err(refusal),
@@ -144,12 +144,27 @@ impl NetworkUnlockService {
 
             let body = CommandBody::NetworkUnlock(NetworkUnlock::Request { device, binding });
             let proposer = self.context.node_proposer_for(Some(address));
-            let audited = self.context.propose_as(proposer, new_request_id(), body).await?;
-            self.context.wait_applied(audited.position).await?;
+            let proposal = self.context.propose_as(proposer, new_request_id(), body).await?;
+            self.context.wait_applied(proposal.position).await?;
 
-            // The state's own time is used now, so that a fast local clock cannot cause a loop.
-            decision = decide(&self.context.state_meta()?)?;
+            // Decide again with the time of the applied state instead of the local clock. With a
+            // fast local clock, the new audit record could look outdated, and the loop would never
+            // end.
+            decision = self.decide(&self.context.state_meta()?, request, address)?;
         }
+    }
+
+    /// Decides a request from `address` according to the local state.
+    fn decide(
+        &self,
+        meta: &StateMeta,
+        request: &ExchangeRequest,
+        address: IpAddr,
+    ) -> Result<UnlockDecision, ServiceError> {
+        let store = self.context.consensus().state_store();
+        let decision =
+            query::unlock_decision(store, meta, request.device, request.binding, address)?;
+        Ok(decision.ok_or(Rejection::UnknownBinding)?)
     }
 
     fn exchange_key(

@@ -33,6 +33,14 @@ pub struct Changed {
     pub position: Position,
 }
 
+/// The result of a command that may replace pending changes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplacingChange {
+    pub change: Changed,
+    /// The numbers of the pending changes that the command has replaced.
+    pub replaced_changes: Vec<u64>,
+}
+
 /// The identity on whose behalf a command is proposed.
 #[derive(Debug, Clone)]
 pub(super) struct Proposer {
@@ -80,13 +88,11 @@ impl Context {
     /// Returns a proposer identity for a command that this node proposes for a possibly
     /// unauthenticated client at `address`.
     pub(super) fn node_proposer_for(&self, address: Option<IpAddr>) -> Proposer {
-        let certificate = None;
-        let claims = LoginClaims::default();
         Proposer {
             actor: Actor::Node(self.node()),
-            certificate,
+            certificate: None,
             address,
-            claims,
+            claims: LoginClaims::default(),
             operation: "Node",
         }
     }
@@ -96,11 +102,11 @@ impl Context {
         self.node_proposer_for(None)
     }
 
-    /// Reserves rate-limit capacity for what a command stores. A device is charged for its keys and
-    /// for the audit records of its accepted and refused calls, and also for a report, which
-    /// occupies an entry in the request deduplication table. Any user who can log in may request
-    /// their own key, and each request is audited, so it is charged. So is each login, unless it
-    /// only renews a session.
+    /// Reserves rate-limit capacity for what a command stores. A device is charged for its keys,
+    /// for the audit records of its accepted and refused calls, and for each report, because a
+    /// report occupies an entry in the request deduplication table. A user is charged for each
+    /// request for their own key, because any user who can log in may make that request, and each
+    /// request is audited. A user is also charged for each login, unless it only renews a session.
     fn reserve_capacity(
         &self,
         proposer: &Proposer,
@@ -112,9 +118,10 @@ impl Context {
             (person, CommandBody::KeepSession(keep))
                 if self.unchanged_session(person, &proposer.claims, keep)?.is_none() =>
             {
-                match proposer.claims.is_self_service_only {
-                    true => RateLimitKey::SelfServiceLogins(person.clone()),
-                    false => RateLimitKey::Logins(person.clone()),
+                if proposer.claims.is_self_service_only {
+                    RateLimitKey::SelfServiceLogins(person.clone())
+                } else {
+                    RateLimitKey::Logins(person.clone())
                 }
             }
             (person, CommandBody::RecordLogin | CommandBody::CreateLoginLink(_)) => {
@@ -123,16 +130,16 @@ impl Context {
             _ => return Ok(Reservations::default()),
         };
 
-        let reservations =
-            Reservations::reserve(source, &self.record_limiter, &self.report_limiter, body);
-        reservations.map_err(|wait| {
-            self.count_denied(
-                (&proposer.actor, proposer.address),
-                proposer.operation,
-                TOO_MANY_RECORDS,
-            );
-            ServiceError::TooManyRecords { wait }
-        })
+        Reservations::reserve(source, &self.record_limiter, &self.report_limiter, body).map_err(
+            |wait| {
+                self.count_denied(
+                    (&proposer.actor, proposer.address),
+                    proposer.operation,
+                    TOO_MANY_RECORDS,
+                );
+                ServiceError::TooManyRecords { wait }
+            },
+        )
     }
 
     /// Proposes a command on behalf of the holder of `permit`, and waits for its outcome until the
@@ -158,7 +165,7 @@ impl Context {
 
         let Proposer { actor, certificate, address, claims, operation: _ } = proposer;
         let time = self.now();
-        let is_count = matches!(body, CommandBody::Refusals(_));
+        let is_refusal_batch = matches!(body, CommandBody::Refusals(_));
         let command = Command {
             salt: holdfast_core::runtime::random_salt(),
             actor,
@@ -170,13 +177,16 @@ impl Context {
             body,
         };
 
-        let proposed = self.consensus().propose(command);
-        let applied = tokio::time::timeout(self.deadlines().propose, proposed).await;
-        let applied = applied.unwrap_or(Err(RaftError::OutcomeUnknown));
+        let proposal = self.consensus().propose(command);
+        let applied = tokio::time::timeout(self.deadlines().propose, proposal)
+            .await
+            .unwrap_or(Err(RaftError::OutcomeUnknown));
 
-        // This refusal reaches the audit log once the clock is correct again. Until then, none of
-        // this node's proposals are accepted.
-        if matches!(applied, Err(RaftError::Refused(Refusal::ClockAhead))) && !is_count {
+        // Count a refusal because of this node's clock. It reaches the audit log only once the
+        // clock is correct again, because no proposal of this node is accepted until then. A
+        // refused batch of refusals is not counted, because each retry of the batch would add
+        // another refusal.
+        if matches!(applied, Err(RaftError::Refused(Refusal::ClockAhead))) && !is_refusal_batch {
             self.count_unauthenticated(None, "Clock", "CLOCK_AHEAD");
         }
 
@@ -193,7 +203,7 @@ impl Context {
         request_id: RequestId,
         body: CommandBody,
     ) -> Result<Changed, ServiceError> {
-        Ok(self.replacing_change(permit, request_id, body).await?.0)
+        Ok(self.replacing_change(permit, request_id, body).await?.change)
     }
 
     /// Like [`Self::change`], but also returns the pending changes that the command has replaced.
@@ -202,12 +212,18 @@ impl Context {
         permit: &Permit,
         request_id: RequestId,
         body: CommandBody,
-    ) -> Result<(Changed, Vec<u64>), ServiceError> {
+    ) -> Result<ReplacingChange, ServiceError> {
         let ProposalResult { position, accepted, .. } =
             self.propose(permit, request_id, body).await?;
         match accepted {
-            Accepted::Done { changed } => Ok((Changed { changed, position }, Vec::new())),
-            Accepted::Replaced { changed, changes } => Ok((Changed { changed, position }, changes)),
+            Accepted::Done { changed } => Ok(ReplacingChange {
+                change: Changed { changed, position },
+                replaced_changes: Vec::new(),
+            }),
+            Accepted::Replaced { changed, changes } => Ok(ReplacingChange {
+                change: Changed { changed, position },
+                replaced_changes: changes,
+            }),
             Accepted::Held(held) => Err(ServiceError::ChangePending(held)),
             _ => Err(ServiceError::Unexpected("wrong result type for a change command")),
         }

@@ -60,6 +60,19 @@ pub struct DisclosedKey {
     pub malformed: bool,
 }
 
+/// The plaintext of a stored key.
+struct DecryptedKey {
+    recovery_key: Secret,
+    /// The key package, if it was requested and had been escrowed.
+    package: Option<Secret>,
+}
+
+/// A recovery key in the form of [`Disclosure::recovery_key`].
+struct FormattedKey {
+    recovery_key: Secret,
+    malformed: bool,
+}
+
 /// The service that discloses recovery keys to the help desk and through self-service, and lists
 /// key versions.
 pub struct KeyDisclosureService {
@@ -89,10 +102,10 @@ impl KeyDisclosureService {
         let by_approval = disclose.approval.is_some();
 
         let body = CommandBody::Disclose(disclose);
-        let disclosed =
+        let disclosure =
             self.commit_and_decrypt(permit, request_id, body, requested, with_package).await?;
-        self.context.counters().disclosed(by_approval);
-        Ok(disclosed)
+        self.context.counters().count_disclosure(by_approval);
+        Ok(disclosure)
     }
 
     /// Discloses a key of the caller's own device (self-service). The key is decrypted only after
@@ -107,8 +120,9 @@ impl KeyDisclosureService {
         protector: ProtectorId,
         reason: Reason,
     ) -> Result<Disclosure, ServiceError> {
-        // An exclusion that has been acknowledged must be in the command.
-        self.context.read(false).await?;
+        // The command carries the self-service rules. Do a linearizable read first, so that these
+        // rules include every exclusion that has already been acknowledged.
+        self.context.read_barrier().await?;
 
         let accounts = permit.caller().accounts().to_vec();
         let (without, domains) = self.context.self_service_rules()?;
@@ -116,14 +130,18 @@ impl KeyDisclosureService {
             CommandBody::DiscloseOwn(DiscloseOwn { protector, reason, accounts, without, domains });
 
         let requested = KeyRef { protector, version: KeyVersion::NONE };
-        let disclosed = self.commit_and_decrypt(permit, request_id, body, requested, false).await?;
-        self.context.counters().disclosed(false);
-        Ok(disclosed)
+        let with_package = false;
+        let disclosure =
+            self.commit_and_decrypt(permit, request_id, body, requested, with_package).await?;
+
+        let by_approval = false;
+        self.context.counters().count_disclosure(by_approval);
+        Ok(disclosure)
     }
 
     /// Returns the keys that the caller may obtain through self-service. The read is linearizable.
     pub async fn own_keys(&self, permit: &Permit) -> Result<Vec<KeySummary>, ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
 
         let accounts = permit.caller().accounts().to_vec();
         let (without, domains) = self.context.self_service_rules()?;
@@ -142,12 +160,13 @@ impl KeyDisclosureService {
         after: Option<KeyRef>,
         limit: usize,
     ) -> Result<Vec<KeySummary>, ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         self.context.check_scope(permit, device)?;
 
         let scope = self.context.scope(permit)?;
-        let read = move |view: &_| query::key_history(view, device, volume, after, limit, &scope);
-        self.context.scan(read).await
+        self.context
+            .scan(move |view| query::key_history(view, device, volume, after, limit, &scope))
+            .await
     }
 
     /// Commits a disclosure command, verifies its audit records locally, and then decrypts the keys
@@ -160,40 +179,43 @@ impl KeyDisclosureService {
         requested: KeyRef,
         with_package: bool,
     ) -> Result<Disclosure, ServiceError> {
-        // Check the seal first: it applies to the whole cluster, so trying another node would not
-        // help.
+        // Check the seal before this node's own problems. The seal applies to the whole cluster, so
+        // the client should learn that trying another node would not help.
         let meta = self.context.state_meta()?;
         if meta.sealed {
             return Err(self.reject_while_sealed(permit, request_id, body).await);
         }
 
-        // The disclosure would be recorded in an audit log that cannot be trusted. Another node's
-        // log may be intact.
+        // Refuse if this node's audit chain has a conflict, because the disclosure would be
+        // recorded in a log that cannot be trusted. The client can try another node, whose log may
+        // be intact.
         self.context.check_chain()?;
         let decryptor = self.sealing.decryptor()?;
         self.check_epoch(decryptor.as_ref(), requested)?;
 
-        let answer = self.context.propose(permit, request_id, body).await;
-        let answer = answer.inspect_err(|error| {
+        let answer = self.context.propose(permit, request_id, body).await.inspect_err(|error| {
             if let ServiceError::Rejected(rejection) = error {
-                self.context.counters().disclosure_refused(rejection);
+                self.context.counters().count_refused_disclosure(rejection);
             }
         })?;
 
-        let audits = self.audit_positions(permit, request_id, meta.audit.sequence, &answer).await?;
+        let audits =
+            self.verify_audit_records(permit, request_id, meta.audit.sequence, &answer).await?;
         let Accepted::Disclosed { keys, mut omitted, repeated } = answer.accepted else {
             return Err(wrong_result());
         };
 
-        let mut opened = Vec::new();
+        let mut disclosed_keys = Vec::new();
         let mut package = None;
         for (key, audit) in keys.into_iter().zip(audits) {
-            let is_requested = opened.is_empty();
+            // The requested key comes first. If it cannot be decrypted, the function returns.
+            let is_requested = disclosed_keys.is_empty();
             match self.decrypt(decryptor.as_ref(), &key, with_package && is_requested) {
-                Ok((plaintext, key_package)) => {
-                    package = package.or(key_package);
-                    let (recovery_key, malformed) = check_format(key.protector_kind, plaintext);
-                    opened.push(DisclosedKey { recovery_key, key, audit, malformed });
+                Ok(plaintext) => {
+                    package = package.or(plaintext.package);
+                    let FormattedKey { recovery_key, malformed } =
+                        format_key(key.protector_kind, plaintext.recovery_key);
+                    disclosed_keys.push(DisclosedKey { recovery_key, key, audit, malformed });
                 }
                 Err(error @ ServiceError::Integrity(_)) => {
                     self.record_failure(permit, request_id, &key, audit.sequence).await;
@@ -207,9 +229,9 @@ impl KeyDisclosureService {
             }
         }
 
-        let mut opened = opened.into_iter();
+        let mut disclosed_keys = disclosed_keys.into_iter();
         let DisclosedKey { recovery_key, key, audit, malformed } =
-            opened.next().ok_or_else(wrong_result)?;
+            disclosed_keys.next().ok_or_else(wrong_result)?;
         Ok(Disclosure {
             recovery_key,
             package,
@@ -218,17 +240,18 @@ impl KeyDisclosureService {
             position: answer.position,
             malformed,
             repeated,
-            other_keys: opened.collect(),
+            other_keys: disclosed_keys.collect(),
             omitted,
         })
     }
 
-    /// Returns the position of the audit record of each key that the leader reports as disclosed,
-    /// once this node has applied the entry. The records follow sequence number `before`.
+    /// Waits until this node has applied the entry, and checks that its own audit log has a record
+    /// for each key that the leader reports as disclosed. Returns the positions of these records.
+    /// `before` is an audit sequence number from before the proposal.
     ///
     /// # Errors
     /// Returns [`ServiceError::Integrity`] if this node's own audit log lacks one of the records.
-    async fn audit_positions(
+    async fn verify_audit_records(
         &self,
         permit: &Permit,
         request_id: RequestId,
@@ -247,23 +270,27 @@ impl KeyDisclosureService {
         let outcome = if *repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
 
         // The record must belong to this request and to the key that is about to be decrypted.
-        let position = |key: &KeySummary| {
-            let matching = records.iter().find(|record| {
-                record.action == AuditAction::Disclose
-                    && record.outcome == outcome
-                    && record.actor.as_ref() == Some(permit.actor())
-                    && record.request_id == Some(request_id)
-                    && record.protector == Some(key.protector)
-                    && record.version == key.version
-            });
-            matching.map(AuditRecord::head).ok_or_else(not_recorded)
-        };
-        keys.iter().map(position).collect()
+        let mut positions = Vec::new();
+        for key in keys {
+            let record = records
+                .iter()
+                .find(|record| {
+                    record.action == AuditAction::Disclose
+                        && record.outcome == outcome
+                        && record.actor.as_ref() == Some(permit.actor())
+                        && record.request_id == Some(request_id)
+                        && record.protector == Some(key.protector)
+                        && record.version == key.version
+                })
+                .ok_or_else(not_recorded)?;
+            positions.push(AuditRecord::head(record));
+        }
+        Ok(positions)
     }
 
     /// Returns existing key id prefixes that could have been misheard as `prefix`, which matches no
     /// key. Only keys in the scope of the permitted search are considered.
-    pub async fn sound_alike(
+    pub async fn find_sound_alike_prefixes(
         &self,
         permit: &Permit,
         prefix: KeyIdPrefix,
@@ -272,14 +299,14 @@ impl KeyDisclosureService {
         self.context.scan(move |view| query::similar_sounding_prefixes(view, prefix, &scope)).await
     }
 
-    /// Returns the keys that devices in the caller's scope report under the id for which `search`
-    /// has found no stored key. The read is linearizable.
+    /// Returns the keys that match `search` and that devices in the caller's scope have reported.
+    /// Call this after `search` has found no stored key. The read is linearizable.
     pub async fn missing_keys(
         &self,
         permit: &Permit,
         search: FindQuery,
     ) -> Result<Vec<query::ReportedKey>, ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         let scope = self.context.scope(permit)?;
         self.context.scan(move |view| query::reported_keys(view, &search, &scope)).await
     }
@@ -311,12 +338,13 @@ impl KeyDisclosureService {
         match self.context.propose(permit, request_id, body).await {
             Err(error) => {
                 if let ServiceError::Rejected(rejection) = &error {
-                    self.context.counters().disclosure_refused(rejection);
+                    self.context.counters().count_refused_disclosure(rejection);
                 }
                 error
             }
-            // The disclosure was audited, but this node has no keys yet to decrypt with. The
-            // client's retry gets the result, like any repeated request.
+            // The command was accepted, so the cluster has been unsealed in the meantime. The
+            // disclosure is audited, but this node has no keys yet to decrypt with. The client gets
+            // the key when it repeats the request.
             Ok(_) => ServiceError::Sealed("the cluster has only just been unsealed".to_owned()),
         }
     }
@@ -337,9 +365,9 @@ impl KeyDisclosureService {
         let body =
             CommandBody::DisclosureFailed(DisclosureFailed { requester, request, key, record });
 
-        let recorded =
+        let result =
             self.context.propose_as(self.context.node_proposer(), new_request_id(), body).await;
-        if let Err(error) = recorded {
+        if let Err(error) = result {
             tracing::error!(
                 %error,
                 record,
@@ -357,7 +385,7 @@ impl KeyDisclosureService {
         decryptor: &dyn KeyDecryptor,
         key: &KeySummary,
         with_package: bool,
-    ) -> Result<(Secret, Option<Secret>), ServiceError> {
+    ) -> Result<DecryptedKey, ServiceError> {
         let view = self.context.consensus().state_store();
         let key_ref = KeyRef { protector: key.protector, version: key.version };
         let stored =
@@ -372,7 +400,7 @@ impl KeyDisclosureService {
             }
             _ => None,
         };
-        Ok((recovery_key, package))
+        Ok(DecryptedKey { recovery_key, package })
     }
 }
 
@@ -397,17 +425,19 @@ pub(super) fn decryption_error(error: CryptoError) -> ServiceError {
     }
 }
 
-/// Returns a decrypted recovery key in canonical form and `false`. If it is malformed, returns the
-/// raw plaintext (in hex if it is not UTF-8) and `true`.
-fn check_format(kind: ProtectorKind, opened: Secret) -> (Secret, bool) {
-    match std::str::from_utf8(opened.expose_secret()) {
-        Ok(text) => match RecoveryKey::parse(kind, text) {
-            Ok(key) => (Secret::new(key.expose_secret().as_bytes().to_vec()), false),
-            Err(_) => (opened, true),
+/// Returns a decrypted recovery key in canonical form. If it is malformed, returns the raw
+/// plaintext (in hex if it is not UTF-8).
+fn format_key(kind: ProtectorKind, plaintext: Secret) -> FormattedKey {
+    let Ok(text) = std::str::from_utf8(plaintext.expose_secret()) else {
+        let digits = format!("hex:{}", hex::encode(plaintext.expose_secret()));
+        return FormattedKey { recovery_key: Secret::new(digits.into_bytes()), malformed: true };
+    };
+
+    match RecoveryKey::parse(kind, text) {
+        Ok(key) => FormattedKey {
+            recovery_key: Secret::new(key.expose_secret().as_bytes().to_vec()),
+            malformed: false,
         },
-        Err(_) => {
-            let digits = format!("hex:{}", hex::encode(opened.expose_secret()));
-            (Secret::new(digits.into_bytes()), true)
-        }
+        Err(_) => FormattedKey { recovery_key: plaintext, malformed: true },
     }
 }

@@ -44,14 +44,17 @@ impl Context {
         limit: usize,
     ) -> Result<Vec<ScheduledDeletion>, ServiceError> {
         self.read_linearizable(permit, move |view| {
-            let deletions = query::deletions(view, after, limit)?.into_iter();
-            deletions.map(|deletion| ScheduledDeletion::read(view, deletion)).collect()
+            query::deletions(view, after, limit)?
+                .into_iter()
+                .map(|deletion| ScheduledDeletion::read(view, deletion))
+                .collect()
         })
         .await
     }
 
-    /// Returns the scheduled deletion that includes a device which the caller has just read. The
-    /// result names that device, because the one into which it is merged may be out of scope.
+    /// Returns the scheduled deletion that would remove `device`, which the caller has just read. A
+    /// merged device is deleted with the device that it was merged into. The result always names
+    /// `device` itself, because the merge target may be outside the caller's scope.
     pub fn deletion_of(&self, device: &Device) -> Result<Option<ScheduledDeletion>, ServiceError> {
         let view = self.consensus().state_store();
         let root = query::merge_targets(view, device)?.last().map_or(device.id, |root| root.id);
@@ -59,8 +62,8 @@ impl Context {
         Ok(Some(ScheduledDeletion::read(view, Deletion { device: device.id, ..deletion })?))
     }
 
-    /// Returns the deleted keys in the caller's scope that match a search by key id, to explain
-    /// why that search, which was just audited, found nothing.
+    /// Returns the deleted keys in the caller's scope that match a search by key id. They explain
+    /// why the search found nothing. The search itself has just been audited.
     pub fn deleted_keys(
         &self,
         permit: &Permit,
@@ -84,8 +87,8 @@ impl Context {
             && meta.restored.is_none_or(|restored| restored.confirmed))
     }
 
-    /// Counts a day of the waiting periods, if a deletion is scheduled and a day has passed.
-    /// Returns true if so.
+    /// Advances the waiting periods of deletions by one day, if a deletion is scheduled and a day
+    /// has passed since the last count. Returns true if a day was counted.
     pub async fn count_waiting_day(&self) -> Result<bool, ServiceError> {
         let meta = self.state_meta()?;
         if meta.deletions == 0 || self.cluster_time() < meta.waiting_day_began.plus_days(1) {
@@ -99,20 +102,23 @@ impl Context {
     pub async fn advance_deletions(&self) -> Result<(), ServiceError> {
         let now = self.now();
         let meta = self.consensus().current_meta();
-        let ready = self.scan(move |view| {
-            let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
-            let mut ready = Vec::new();
-            for deletion in query::deletions(view, None, limit)? {
-                if deletion.is_due(&meta, now)
-                    || query::cancellation_cause(view, &deletion)?.is_some()
-                {
-                    ready.push(deletion.device);
+        let ready_devices = self
+            .scan(move |view| {
+                let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
+                let mut ready = Vec::new();
+                for deletion in query::deletions(view, None, limit)? {
+                    if deletion.is_due(&meta, now)
+                        || query::cancellation_cause(view, &deletion)?.is_some()
+                    {
+                        ready.push(deletion.device);
+                    }
                 }
-            }
-            Ok(ready)
-        });
+                Ok(ready)
+            })
+            .await?;
 
-        for device in ready.await? {
+        for device in ready_devices {
+            // A deletion may take several steps. Repeat until a step has no effect.
             while self.propose_step(RetentionStep::AdvanceDeletion(device)).await? {}
         }
         Ok(())
@@ -133,7 +139,8 @@ impl Context {
     /// # Errors
     /// Fails if the records may no longer be dropped.
     pub async fn drop_archived_records(&self, archive: AuditArchive) -> Result<(), ServiceError> {
-        self.propose_step(RetentionStep::DropAudit(archive)).await.map(drop)
+        self.propose_step(RetentionStep::DropAudit(archive)).await?;
+        Ok(())
     }
 
     /// Proposes a step and waits until it is applied locally. Returns whether it had an effect.

@@ -259,9 +259,10 @@ impl Bench {
         let key_file = key_file.exists().then_some(key_file);
 
         let clock = Arc::new(TestClock::default());
-        let started =
-            Node::start_simulated(disk.clone(), options(version), clock.clone(), Arc::new(NoPeers));
-        let node = started.await.unwrap();
+        let node =
+            Node::start_simulated(disk.clone(), options(version), clock.clone(), Arc::new(NoPeers))
+                .await
+                .unwrap();
         node.staged();
 
         let context = Context::new(node.clone(), clock.clone(), CLUSTER, NodeId::new(1), DEADLINES);
@@ -269,8 +270,9 @@ impl Bench {
         let sealing = Arc::new(Sealing::new(CLUSTER, key_file, dir.path().join("data")));
 
         let issued = ca.issue(&CertificateSpec::node(1));
-        let signer = NodeSigner::new(CLUSTER, NodeId::new(1), issued.chain(), &issued.private_key);
-        let signers = watch::Sender::new(Arc::new(signer.unwrap()));
+        let signer =
+            NodeSigner::new(CLUSTER, NodeId::new(1), issued.chain(), &issued.private_key).unwrap();
+        let signers = watch::Sender::new(Arc::new(signer));
 
         let shared = || Arc::clone(&context);
         Self {
@@ -326,11 +328,16 @@ impl Bench {
         let key_file = path.exists().then_some(path);
         self.sealing = Arc::new(Sealing::new(CLUSTER, key_file, self.dir.path().join("data")));
 
-        let shared = || (Arc::clone(&self.context), Arc::clone(&self.sealing));
-        let (context, sealing) = shared();
-        self.root_key = RootKeyService::new(context, sealing, self.authorities.clone());
-        let (context, sealing) = shared();
-        self.cluster = ClusterService::new(context, sealing, self.ca.authority());
+        self.root_key = RootKeyService::new(
+            Arc::clone(&self.context),
+            Arc::clone(&self.sealing),
+            self.authorities.clone(),
+        );
+        self.cluster = ClusterService::new(
+            Arc::clone(&self.context),
+            Arc::clone(&self.sealing),
+            self.ca.authority(),
+        );
 
         refresh_sealing(&self.context, &self.sealing).await.unwrap();
     }
@@ -339,7 +346,7 @@ impl Bench {
         self.grant_for(n, operator, role, DeviceScope::ALL).await;
     }
 
-    /// Creates those of the groups that do not exist.
+    /// Creates each of the named groups that does not exist yet.
     pub async fn create_groups(&self, names: impl IntoIterator<Item: ToString>) {
         let permit = self.permit(&alice(), Operation::CreateGroup).unwrap();
         for name in names {
@@ -362,7 +369,8 @@ impl Bench {
     }
 
     pub fn permit(&self, caller: &Caller, operation: Operation) -> Result<Permit, ServiceError> {
-        self.context.permit(caller, operation, named_device(caller, operation), None, false)
+        let stale = false;
+        self.context.permit(caller, operation, named_device(caller, operation), None, stale)
     }
 
     pub fn permit_stale(
@@ -370,7 +378,8 @@ impl Bench {
         caller: &Caller,
         operation: Operation,
     ) -> Result<Permit, ServiceError> {
-        self.context.permit(caller, operation, named_device(caller, operation), None, true)
+        let stale = true;
+        self.context.permit(caller, operation, named_device(caller, operation), None, stale)
     }
 
     /// Encrypts `secret` as an agent would, and escrows it as version 1 of the volume's key.
@@ -402,7 +411,8 @@ impl Bench {
     }
 
     /// Escrows keys for `/home` and for swap, and reports that the boot needs them after the volume
-    /// of [`Bench::escrow`]. Returns the two keys in that order, which is not that of their ids.
+    /// of [`Bench::escrow`]. Returns the two keys in boot order, which deliberately differs from
+    /// the order of their ids.
     pub async fn escrow_boot_volumes(&self) -> [String; 2] {
         use holdfast_core::domain::{EncryptionState, VolumeCompliance};
         let keys = [0, 1].map(|_| {
@@ -421,8 +431,9 @@ impl Bench {
             self.escrow.escrow(&permit, request(n), escrow).await.unwrap();
         }
 
-        let volumes =
-            (1..).zip(volumes).map(|(boot_order, (volume, mount_point))| VolumeCompliance {
+        let volumes = (1..)
+            .zip(volumes)
+            .map(|(boot_order, (volume, mount_point))| VolumeCompliance {
                 volume,
                 kind: if mount_point == "/" {
                     VolumeKind::OperatingSystem
@@ -434,11 +445,12 @@ impl Bench {
                 recovery_keys: Default::default(),
                 recovery_keys_complete: false,
                 ..holdfast_state::testing::compliance(0, EncryptionState::Encrypted)
-            });
+            })
+            .collect();
         let report = CommandBody::ReportCompliance(ReportCompliance {
             host_name: Text::name("host_name", "pc-1").unwrap(),
             users: vec![User::new("CORP", "bob").unwrap()],
-            volumes: volumes.collect(),
+            volumes,
             ..empty_report()
         });
         let permit = self.permit(&agent(), Operation::ReportCompliance).unwrap();
@@ -514,10 +526,11 @@ impl Bench {
 
 /// Returns the device that a request names, which for an agent is its own.
 fn named_device(caller: &Caller, operation: Operation) -> Option<DeviceId> {
-    let named = [Operation::EscrowRecoveryKey, Operation::ReportCompliance, Operation::CheckIn]
-        .contains(&operation);
+    let names_device =
+        [Operation::EscrowRecoveryKey, Operation::ReportCompliance, Operation::CheckIn]
+            .contains(&operation);
     let device = if let Actor::Agent(device) = caller.actor() { *device } else { DEVICE };
-    named.then_some(device)
+    names_device.then_some(device)
 }
 
 /// Returns the CAs of a node that verifies its peers with `node_ca`.
@@ -535,8 +548,7 @@ pub fn node(n: u64) -> NodeSpec {
 }
 
 pub fn luks2_key() -> String {
-    let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut rng());
-    key.expose_secret().to_owned()
+    RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut rng()).expose_secret().to_owned()
 }
 
 pub fn with_package() -> Disclose {
@@ -600,7 +612,7 @@ pub fn sealed_import(
     secret: &str,
 ) -> ImportedKey {
     let permit = bench.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
-    let to = bench.escrow.escrow_key(&permit).unwrap().key;
+    let escrow_key = bench.escrow.escrow_key(&permit).unwrap().key;
 
     let kind = ProtectorKind::Luks2RecoveryKey;
     let binding = Binding {
@@ -617,7 +629,7 @@ pub fn sealed_import(
         protector,
         protector_kind: kind,
         volume_kind: VolumeKind::OperatingSystem,
-        key: seal(&to, &binding, Part::Key, secret.as_bytes(), &mut rng()).unwrap(),
+        key: seal(&escrow_key, &binding, Part::Key, secret.as_bytes(), &mut rng()).unwrap(),
         package: None,
         host_name: Text::name("host_name", "pc-1").unwrap(),
         created: Timestamp::default(),

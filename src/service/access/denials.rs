@@ -11,7 +11,8 @@ use tokio::sync::watch;
 
 use crate::{Changed, Context, DenialChanges, ServiceError};
 
-/// The operation name in audit records of a rejected token, whose call was never examined.
+/// The operation name in the audit record of a rejected token. The real operation is unknown,
+/// because the call was never examined.
 const TOKEN_OPERATION: &str = "AccessToken";
 
 impl Context {
@@ -38,7 +39,9 @@ impl Context {
 
         let view = self.consensus().state_store();
         let mut entry = query::denial_of(view, caller.actor(), caller.certificate())?;
-        if let (None, Some(renewal)) = (&entry, caller.renewal()) {
+        if entry.is_none()
+            && let Some(renewal) = caller.renewal()
+        {
             entry = query::denial_of(view, caller.actor(), Some(renewal.into()))?;
         }
 
@@ -63,33 +66,36 @@ impl Context {
         self.change(permit, request_id, CommandBody::Deny { subject, reason }).await
     }
 
-    /// Checks that a responsive majority remains without `node`. No member responds to a denied
-    /// node, so without that majority nothing could be committed any more, not even the removal of
-    /// the denial.
+    /// Checks that a responsive majority remains without `node`. The members stop responding to a
+    /// denied node. If the others are no majority, nothing can be committed any more, not even the
+    /// removal of the denial.
     async fn check_majority_without(&self, node: NodeId) -> Result<(), ServiceError> {
-        let members = self.consensus().statuses(true).await.members;
+        let query_members = true;
+        let members = self.consensus().statuses(query_members).await.members;
         let voters: Vec<_> = members.iter().filter(|status| status.voter).collect();
-        let (target, others): (Vec<_>, Vec<_>) =
-            voters.iter().partition::<Vec<&&MemberStatus>, _>(|status| status.member.id == node);
+        let is_voter = voters.iter().any(|status| status.member.id == node);
+        let others: Vec<&MemberStatus> =
+            voters.iter().copied().filter(|status| status.member.id != node).collect();
 
         let unresponsive: Vec<_> = others.iter().filter(|status| status.report.is_err()).collect();
-        if target.is_empty() || others.len() - unresponsive.len() > voters.len() / 2 {
+        let keeps_majority = others.len() - unresponsive.len() > voters.len() / 2;
+        if !is_voter || keeps_majority {
             return Ok(());
         }
 
         for status in &unresponsive {
-            // The state machine rejects the denial of a second node, with a more informative
-            // reason.
+            // If an unresponsive node is already denied, let the command through. The state machine
+            // rejects the denial of a second node, and gives a more informative reason.
             let actor = Actor::Node(status.member.id);
             if query::denial_of(self.consensus().state_store(), &actor, None)?.is_some() {
                 return Ok(());
             }
         }
 
-        let unresponsive = unresponsive.first().map_or_else(
-            || "there are too few voters".to_owned(),
-            |status| format!("node {} does not", status.member.id),
-        );
+        let unresponsive = match unresponsive.first() {
+            Some(status) => format!("node {} does not", status.member.id),
+            None => "there are too few voters".to_owned(),
+        };
         Err(RaftError::Membership(format!(
             "no majority would be left that answers: {unresponsive}. Bring another one back, or \
              add one, first; or close the peer port to node {node}"
@@ -97,8 +103,8 @@ impl Context {
         .into())
     }
 
-    /// Counts a rejected access token for later auditing. It is attributed to the user that it
-    /// authenticates, or to this node if it authenticates no user.
+    /// Counts a rejected access token for later auditing. The refusal is attributed to the token's
+    /// user, or to this node if the token authenticates no user.
     pub fn count_rejected_token(
         &self,
         subject: Option<OidcSubject>,
@@ -131,7 +137,11 @@ impl Context {
     pub fn refresh_denials(&self, replaced: u64) {
         let deny_list = self.consensus().denials().changes;
         let changes = DenialChanges { deny_list, authorities: replaced };
-        self.denials.send_if_modified(|known| std::mem::replace(known, changes) != changes);
+        self.denials.send_if_modified(|current| {
+            let is_changed = *current != changes;
+            *current = changes;
+            is_changed
+        });
     }
 
     /// Subscribes to the changes of the deny-list or the CAs that [`Context::refresh_denials`]

@@ -1,5 +1,6 @@
-//! Limits on password logins: for each account in the replicated state, and for each client address
-//! in this server's memory, because anybody can choose addresses and must not fill the log.
+//! Limits on password logins. The attempts for each account are counted in the replicated state.
+//! The failures of each client address are counted only in this server's memory, because anybody
+//! can choose addresses and could otherwise fill the log.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -29,7 +30,8 @@ impl FailureReservation<'_> {
     }
 }
 
-/// The ports of the portal that send no password for an account at present.
+/// For each port of the portal, whether it currently refuses to send an account's passwords to a
+/// domain controller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PausedPorts {
     pub internal: bool,
@@ -51,8 +53,8 @@ impl Context {
         self.login_failure_limiter.reserve(key).map(FailureReservation)
     }
 
-    /// Returns the attempt that a password for `account` would be, or `None` if the local state or
-    /// the domain controller forbids it.
+    /// Returns the login attempt to count for `account`, or `None` if the local state or the domain
+    /// controller's lockout permits no further attempt.
     fn admitted_attempt(
         &self,
         account: &Account,
@@ -83,7 +85,8 @@ impl Context {
         account: &Account,
         is_self_service: bool,
     ) -> Result<bool, ServiceError> {
-        // Anybody can send passwords, so attempts beyond the limit must not fill the log.
+        // Check the local state before proposing. Anybody can send passwords, so attempts beyond
+        // the limit must not fill the log.
         let Some(attempt) = self.admitted_attempt(account, is_self_service)? else {
             return Ok(false);
         };
@@ -96,11 +99,12 @@ impl Context {
     /// Resets the counts of login attempts after a domain controller has accepted a password.
     pub async fn clear_login_attempts(&self, account: &Caller) -> Result<(), ServiceError> {
         let body = CommandBody::ClearLoginAttempts(account.actor().clone());
-        self.propose_as(self.node_proposer(), new_request_id(), body).await.map(drop)
+        self.propose_as(self.node_proposer(), new_request_id(), body).await?;
+        Ok(())
     }
 
-    /// Discards the counts of an account's login attempts. Returns the ports that the domain's own
-    /// count keeps paused, which Holdfast cannot reset.
+    /// Discards the counts of an account's login attempts. Returns the ports that remain paused
+    /// because of the domain's own count of failures, which Holdfast cannot reset.
     pub async fn unlock_login(
         &self,
         permit: &Permit,
@@ -108,13 +112,13 @@ impl Context {
         account: &Account,
     ) -> Result<PausedPorts, ServiceError> {
         let body = CommandBody::UnlockLogin(account.caller.actor().clone());
-        let unlocked = self.change(permit, request_id, body).await?;
-        self.wait_applied(unlocked.position).await?;
+        let change = self.change(permit, request_id, body).await?;
+        self.wait_applied(change.position).await?;
 
-        Ok(PausedPorts {
-            internal: self.admitted_attempt(account, false)?.is_none(),
-            self_service: self.admitted_attempt(account, true)?.is_none(),
-        })
+        let is_paused = |is_self_service| {
+            self.admitted_attempt(account, is_self_service).map(|attempt| attempt.is_none())
+        };
+        Ok(PausedPorts { internal: is_paused(false)?, self_service: is_paused(true)? })
     }
 
     /// Counts a refused login for later auditing, under the account if there is one. The name that

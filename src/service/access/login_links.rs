@@ -30,14 +30,16 @@ impl Context {
         })?;
 
         let body = CommandBody::CreateLoginLink(CreateLoginLink { digest, certificate });
-        let stored = self.change(permit, request_id, body).await?;
-        self.wait_applied(stored.position).await?;
+        let change = self.change(permit, request_id, body).await?;
+        self.wait_applied(change.position).await?;
 
-        let number = stored.position.index;
-        let link = match stored.changed {
-            true => query::session(self.consensus().state_store(), number)?,
-            // The first attempt of this request has stored the link under its own log index.
-            false => self.scan(move |store| query::login_link(store, &digest, number)).await?,
+        let number = change.position.index;
+        let link = if change.changed {
+            query::session(self.consensus().state_store(), number)?
+        } else {
+            // This request is a retry. Its first attempt stored the link under an earlier log
+            // index, so search for the link by its digest.
+            self.scan(move |store| query::login_link(store, &digest, number)).await?
         };
 
         let problem = "belongs to a link that is no longer valid: create another link";
@@ -56,12 +58,13 @@ impl Context {
         link.kind = KeyKind::LoginLink;
         let now = self.cluster_time();
 
-        // An invalid link must not cause a log entry, because anybody can send one.
-        let record = self.stored_session(&link).await?;
-        let record = record.filter(|record| record.person == *user && now < record.ends_at());
-        let Some(caller) = record.and_then(|record| caller_of(record, now)) else {
+        // Validate the link before proposing. Anybody can send an invalid link, so it must not
+        // cause a log entry.
+        let Some(record) = self.stored_session(&link).await? else { return Ok(None) };
+        if record.person != *user || now >= record.ends_at() {
             return Ok(None);
-        };
+        }
+        let Some(caller) = caller_of(record, now) else { return Ok(None) };
 
         let caller = caller.with_address(remote);
         caller.check_valid(self.now())?;

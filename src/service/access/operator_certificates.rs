@@ -46,18 +46,18 @@ impl OperatorCertificates {
 
     /// Records the expiry of a certificate or of one of its renewals, unless a later renewal is
     /// known.
-    pub fn record(&self, seen: SeenCertificate, expiry: Expiry) {
-        self.0.send_if_modified(|known| {
-            let is_later = known.get(&seen).is_none_or(|newest| *newest < expiry);
+    pub fn record(&self, certificate: SeenCertificate, expiry: Expiry) {
+        self.0.send_if_modified(|expiries| {
+            let is_later = expiries.get(&certificate).is_none_or(|newest| *newest < expiry);
             if is_later {
-                known.insert(seen, expiry);
+                expiries.insert(certificate, expiry);
             }
             is_later
         });
     }
 
-    pub(crate) fn remove(&self, seen: &SeenCertificate) {
-        self.0.send_if_modified(|known| known.remove(seen).is_some());
+    pub(crate) fn remove(&self, certificate: &SeenCertificate) {
+        self.0.send_if_modified(|expiries| expiries.remove(certificate).is_some());
     }
 
     /// Returns the newest known renewal of each certificate.

@@ -18,18 +18,22 @@ impl Context {
     /// role.
     ///
     /// # Errors
-    /// Fails with [`ServiceError::CatchingUp`] instead of finding no role in outdated grants.
+    /// Fails with [`ServiceError::CatchingUp`] if no role is found and the local grants may be
+    /// outdated.
     pub fn resolve_groups(&self, caller: Caller) -> Result<Caller, ServiceError> {
         let store = self.consensus().state_store();
-        let asserted = &caller.claims().groups;
+        let asserted_groups = &caller.claims().groups;
 
         // Active Directory ignores the case of names.
         let ignores_case = matches!(caller.actor(), Actor::Oidc(login) if login.issuer().is_none());
-        let lower = |group: &ProviderGroup| group.as_str().to_lowercase();
+        let lowercase_name = |group: &ProviderGroup| group.as_str().to_lowercase();
         let mut groups = query::granted_groups(store)?;
         groups.retain(|granted| {
-            asserted.contains(granted)
-                || ignores_case && asserted.iter().any(|group| lower(group) == lower(granted))
+            asserted_groups.contains(granted)
+                || (ignores_case
+                    && asserted_groups
+                        .iter()
+                        .any(|group| lowercase_name(group) == lowercase_name(granted)))
         });
 
         let claims = LoginClaims { groups, ..caller.claims().clone() };
@@ -41,22 +45,27 @@ impl Context {
         Ok(caller.with_granted_groups(claims.groups, has_role))
     }
 
-    /// Records the names of a person who has authenticated and has no access, so that an
-    /// administrator can find them by name, and so that their former groups no longer count.
+    /// Records the names of a person who has authenticated but has no access. An administrator can
+    /// then find the person by name, and the person's former groups no longer count.
     ///
     /// # Errors
     /// Fails if the person is on the deny-list or has reached the login rate limit.
     pub async fn record_login(&self, caller: &Caller) -> Result<(), ServiceError> {
         self.refuse_denied(caller, LOGIN_OPERATION)?;
         let proposer = Proposer::for_caller(caller, LOGIN_OPERATION);
-        self.propose_as(proposer, new_request_id(), CommandBody::RecordLogin).await.map(drop)
+        self.propose_as(proposer, new_request_id(), CommandBody::RecordLogin).await?;
+        Ok(())
     }
 
     /// Returns the client address of each member, by its id.
     pub fn server_addresses(&self) -> BTreeMap<u64, String> {
-        let members = self.consensus().local_view().members.into_iter();
-        let members = members.map(|status| status.member);
-        members.map(|member| (member.id.get(), member.client_address.to_string())).collect()
+        self.consensus()
+            .local_view()
+            .members
+            .into_iter()
+            .map(|status| status.member)
+            .map(|member| (member.id.get(), member.client_address.to_string()))
+            .collect()
     }
 
     /// Returns the names of those identities that have one, from the local state.
@@ -71,14 +80,19 @@ impl Context {
                 Ok(actor) => Some(self.login_name(&actor)?),
                 Err(_) => None,
             };
-            names.extend(name.filter(|name| !name.is_empty()).map(|name| (identity, name)));
+            if let Some(name) = name
+                && !name.is_empty()
+            {
+                names.insert(identity, name);
+            }
         }
 
         Ok(names)
     }
 
-    /// Returns those of [`Self::names`] that the caller may read. SIDs are consecutive, so a caller
-    /// who may not list the logins could otherwise enumerate the users of self-service.
+    /// Like [`Self::names`], but returns only the names that the caller may read. A caller who may
+    /// not list the logins gets only the names of logins that have a role. SIDs are consecutive, so
+    /// that caller could otherwise enumerate the users of self-service.
     pub fn names_for(
         &self,
         permit: &Permit,
@@ -94,7 +108,9 @@ impl Context {
                 Ok(login @ Actor::Oidc(_)) => lists_logins || self.login_has_role(&login)?,
                 _ => true,
             };
-            readable.extend(is_readable.then_some(identity));
+            if is_readable {
+                readable.push(identity);
+            }
         }
         self.names(readable)
     }

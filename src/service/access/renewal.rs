@@ -25,11 +25,19 @@ pub struct DueOperator {
     pub expiry: Expiry,
 }
 
+/// The latest expiries among the certificates of one user.
+struct LatestExpiries {
+    /// The latest expiry among all certificates.
+    latest: Expiry,
+    /// The latest expiry among the certificates that were seen in a browser.
+    in_browser: Option<Expiry>,
+}
+
 impl Context {
     /// Returns the renewal key for another server's certificate, which may have expired.
     ///
-    /// The decision uses the local state, because there is no quorum while the certificates of two
-    /// servers have expired.
+    /// The decision uses only the local state, because it must work without a quorum: there is none
+    /// while the certificates of two servers are expired.
     pub async fn node_renewal_key(
         &self,
         caller: &Caller,
@@ -37,9 +45,12 @@ impl Context {
     ) -> Result<RenewalKey, ServiceError> {
         self.refuse_denied(caller, NODE_OPERATION)?;
 
-        let members = self.consensus().statuses(false).await.members;
-        let mut members = members.iter().map(|status| status.member.id);
-        let member = members.find(|id| *caller.actor() == Actor::Node(*id));
+        let query_members = false;
+        let members = self.consensus().statuses(query_members).await.members;
+        let member = members
+            .iter()
+            .map(|status| status.member.id)
+            .find(|id| *caller.actor() == Actor::Node(*id));
         let secrets = secrets.ok_or_else(no_secrets)?;
         let secret = member.and_then(|id| secrets.of_node(id));
 
@@ -71,39 +82,46 @@ impl Context {
         let fingerprint = certificate.fingerprint;
         let period = RenewalPeriod::at(self.now());
 
-        // The period is left out, so that a retry in the next period is the same command.
+        // The audit details omit the period, so that a retry in the next period is still the same
+        // command.
         let details = AuditDetails::of(Detail::Certificate, fingerprint);
         self.propose(permit, request_id, CommandBody::RenewOperator { details }).await?;
         Ok(secret.key(fingerprint, period))
     }
 
-    /// Returns the users with a role whose last certificate to expire is due, or whose last one in
-    /// a browser is. Denied certificates do not count. An expired certificate in a browser does not
-    /// count either if the user has a later one, so that a user who has stopped using a browser is
-    /// not listed permanently.
+    /// Returns the users who have a role and need to renew a certificate. A user is listed if their
+    /// latest certificate is due, or if their latest certificate in a browser is due. Denied
+    /// certificates are ignored. An expired certificate in a browser is also ignored if the user
+    /// has a later certificate, so that a user who has stopped using a browser is not listed
+    /// permanently.
     pub fn due_operators(&self) -> Result<Vec<DueOperator>, ServiceError> {
         let store = self.consensus().state_store();
         let now = self.now();
 
-        let mut by_user = BTreeMap::<_, (Expiry, Option<Expiry>)>::new();
+        let mut by_user = BTreeMap::<OperatorName, LatestExpiries>::new();
         for (seen, expiry) in self.operator_certificates().all() {
             let SeenCertificate { name, fingerprint, usage } = seen;
             let actor = Actor::Operator(name.clone());
             if query::denial_of(store, &actor, Some(fingerprint.into()))?.is_none() {
-                let (latest, in_browser) = by_user.entry(name).or_insert((expiry, None));
-                *latest = expiry.max(*latest);
-                *in_browser = (usage == Usage::Browser).then_some(expiry).max(*in_browser);
+                let expiries = by_user
+                    .entry(name)
+                    .or_insert(LatestExpiries { latest: expiry, in_browser: None });
+                expiries.latest = expiry.max(expiries.latest);
+                if usage == Usage::Browser {
+                    expiries.in_browser = expiries.in_browser.max(Some(expiry));
+                }
             }
         }
 
         let mut due = Vec::new();
-        for (name, (latest, in_browser)) in by_user {
-            let counts = |expiry: &Expiry| {
-                expiry.is_due(now) && (now <= expiry.not_after || *expiry == latest)
-            };
-            let (usage, expiry) = match in_browser.filter(counts) {
-                Some(expiry) => (Usage::Browser, expiry),
-                None => (Usage::Any, latest),
+        for (name, LatestExpiries { latest, in_browser }) in by_user {
+            let (usage, expiry) = if let Some(expiry) = in_browser
+                && expiry.is_due(now)
+                && (now <= expiry.not_after || expiry == latest)
+            {
+                (Usage::Browser, expiry)
+            } else {
+                (Usage::Any, latest)
             };
 
             if expiry.is_due(now) && !query::roles_of(store, &name)?.is_empty() {
@@ -129,9 +147,9 @@ impl Context {
             return Ok(());
         }
 
-        for seen in self.operator_certificates().all().into_keys() {
-            if query::roles_of(self.consensus().state_store(), &seen.name)?.is_empty() {
-                self.operator_certificates().remove(&seen);
+        for certificate in self.operator_certificates().all().into_keys() {
+            if query::roles_of(self.consensus().state_store(), &certificate.name)?.is_empty() {
+                self.operator_certificates().remove(&certificate);
             }
         }
         Ok(())

@@ -28,12 +28,12 @@ impl Context {
         let actor = permit.actor();
         let entry =
             query::denial_of(self.consensus().state_store(), actor, permit.caller().certificate())?;
-        let checked = match entry {
+        let verdict = match entry {
             Some(entry) => Err(Denied::by_deny_list(actor, &entry)),
             None => permit.check(&self.roles(permit.caller())?),
         };
 
-        checked.map_err(|denied| {
+        verdict.map_err(|denied| {
             self.count_denied(permit.caller().origin(), permit.operation().name(), denied.reason);
             denied.into()
         })
@@ -43,8 +43,11 @@ impl Context {
     /// been revoked since.
     pub fn scope(&self, permit: &Permit) -> Result<DeviceScope, ServiceError> {
         let grants = self.grants(permit.caller())?;
-        let granted = permit.operation().right().and_then(|right| grants.scope(right));
-        granted.ok_or_else(|| self.out_of_scope(permit))
+        permit
+            .operation()
+            .right()
+            .and_then(|right| grants.scope(right))
+            .ok_or_else(|| self.out_of_scope(permit))
     }
 
     /// Refuses the call if `device` is outside the scope of the caller's grants.
@@ -63,8 +66,8 @@ impl Context {
         Ok(())
     }
 
-    /// Refuses a filter by a group that is outside the caller's scope or does not exist. A
-    /// mistyped name must not appear to have no findings.
+    /// Refuses a filter by a group that is outside the caller's scope or does not exist. A mistyped
+    /// group name would otherwise look like a group without findings.
     pub(crate) fn check_group_filter(
         &self,
         permit: &Permit,
@@ -85,18 +88,18 @@ impl Context {
     /// Returns the error for a call outside the caller's scope. The refusal is counted and audited
     /// later.
     pub(crate) fn out_of_scope(&self, permit: &Permit) -> ServiceError {
-        self.denied(permit, Denied::outside_groups(permit.actor()))
+        self.refuse_call(permit, Denied::outside_groups(permit.actor()))
     }
 
     /// Refuses an operation on all devices if the caller's grants are limited to groups.
     pub(crate) fn check_unlimited(&self, permit: &Permit) -> Result<(), ServiceError> {
         if self.scope(permit)?.is_limited() {
-            return Err(self.denied(permit, Denied::not_all_devices(permit.actor())));
+            return Err(self.refuse_call(permit, Denied::not_all_devices(permit.actor())));
         }
         Ok(())
     }
 
-    fn denied(&self, permit: &Permit, denied: Denied) -> ServiceError {
+    fn refuse_call(&self, permit: &Permit, denied: Denied) -> ServiceError {
         self.count_denied(permit.caller().origin(), permit.operation().name(), denied.reason);
         ServiceError::Denied(denied)
     }

@@ -9,21 +9,23 @@ use crate::{Context, ServiceError};
 
 impl Context {
     /// Returns the service account of a bearer token, or `None` if the token is unknown, revoked or
-    /// expired. If the local state has missed a revocation, the caller has no roles by the time at
-    /// which its command is applied or its read is served.
+    /// expired. The local state may have missed a revocation. That is harmless, because the caller
+    /// then has no roles when its command is applied or its read is served.
     pub async fn service_account(&self, token: &str) -> Result<Option<Caller>, ServiceError> {
         let digest = service_token::digest(token);
         let store = self.consensus().state_store();
         let id = service_token::id(&digest);
 
-        // The token may have just been created at another server.
+        // An unknown token may have just been created at another server, so catch up before
+        // rejecting it.
         if query::service_token(store, id)?.is_none() {
-            self.read(false).await?;
+            self.read_barrier().await?;
         }
 
-        let valid = query::service_token(store, id)?
-            .filter(|stored| stored.digest == digest && self.cluster_time() < stored.expires_at);
-        let Some(stored) = valid else { return Ok(None) };
+        let Some(stored) = query::service_token(store, id)? else { return Ok(None) };
+        if stored.digest != digest || self.cluster_time() >= stored.expires_at {
+            return Ok(None);
+        }
 
         let settings = query::settings(store, &[SettingGroup::Login])?;
         let claims = LoginClaims {

@@ -16,23 +16,25 @@ use crate::{Context, ServiceError};
 /// How long a portal session's roles stay valid if they cannot be refreshed from the identity
 /// provider, in milliseconds.
 const ROLES_TTL_MS: u64 = 75 * 60_000;
-/// Lifetime of a session that is not renewed, in milliseconds: that of the command line, and that
-/// of a person without a role, who is often at a colleague's computer.
+/// Lifetime of a session that is not renewed, in milliseconds. It applies to sessions of the
+/// command line, and to a person without a role, who is often at a colleague's computer.
 const SHORT_SESSION_MS: u64 = limits::MAX_ACCESS_TOKEN_AGE_S * 1000;
 /// Shortest interval between two log entries that only renew a session, in milliseconds.
 const MIN_RENEWAL_INTERVAL_MS: u64 = 60_000;
+/// The session number that asks for a new session instead of the renewal of an existing session.
+const NEW_SESSION: u64 = 0;
 /// The operation name in audit records of refused portal logins and logouts.
 pub(crate) const LOGIN_OPERATION: &str = "Login";
 
-/// Returns true if a key of this kind can belong to the record. Access tokens differ from cookies
-/// by their digest instead.
-fn fits(kind: KeyKind, record: &Session) -> bool {
+/// Returns true if a key of this kind can belong to the record. This does not tell access tokens
+/// from cookies: their digests already differ.
+fn kind_matches_session(kind: KeyKind, record: &Session) -> bool {
     record.is_unused_link == (kind == KeyKind::LoginLink)
         && record.claims.is_self_service_only == (kind == KeyKind::SelfService)
 }
 
-/// Returns the user of a session. What a provider or a directory has asserted is valid until
-/// `claims_end`. The user of a login link is valid for as long as the certificate is.
+/// Returns the user of a session. The claims from an identity provider or a directory are valid
+/// until `claims_end`. The user of a login link is instead valid until their certificate expires.
 pub(crate) fn caller_of(session: Session, claims_end: Timestamp) -> Option<Caller> {
     let Session { person, claims, accounts, certificate, has_role, .. } = session;
     match person {
@@ -55,19 +57,20 @@ impl Context {
     pub async fn keep_session(
         &self,
         caller: &Caller,
-        known: Option<SessionKey>,
+        current_key: Option<SessionKey>,
     ) -> Result<SessionKey, ServiceError> {
         self.refuse_denied(caller, LOGIN_OPERATION)?;
 
-        if let Some(key) = known
+        if let Some(key) = current_key
             && self.renew_session(caller, &key).await?
         {
             return Ok(key);
         }
 
-        let kind = match caller.claims().is_self_service_only {
-            true => KeyKind::SelfService,
-            false => KeyKind::Internal,
+        let kind = if caller.claims().is_self_service_only {
+            KeyKind::SelfService
+        } else {
+            KeyKind::Internal
         };
         let key = SessionKey::generate(kind);
         let number = self.start_session(caller, key.digest()).await?;
@@ -84,8 +87,9 @@ impl Context {
         Ok(self.propose_session(caller, key.number, key.digest()).await?.is_some())
     }
 
-    /// Starts a session for the `holdfast login` that has the verifier of `challenge`. Returns the
-    /// text that forms the access token when the verifier is appended in hexadecimal.
+    /// Starts a session for `holdfast login`, which holds the verifier of `challenge`. Returns the
+    /// first part of the access token. The command line completes the token by appending the
+    /// verifier in hexadecimal.
     pub async fn start_command_line_session(
         &self,
         caller: &Caller,
@@ -99,7 +103,7 @@ impl Context {
     }
 
     async fn start_session(&self, caller: &Caller, digest: [u8; 32]) -> Result<u64, ServiceError> {
-        let number = self.propose_session(caller, 0, digest).await?;
+        let number = self.propose_session(caller, NEW_SESSION, digest).await?;
         number.ok_or(ServiceError::Unexpected("a new session was refused"))
     }
 
@@ -127,13 +131,13 @@ impl Context {
         let answer =
             self.propose_as(Proposer::for_caller(caller, LOGIN_OPERATION), id, body).await?;
 
-        let kept = matches!(answer.accepted, Accepted::Done { changed: true });
-        Ok(kept.then_some(answer.position.index))
+        let is_kept = matches!(answer.accepted, Accepted::Done { changed: true });
+        Ok(is_kept.then_some(answer.position.index))
     }
 
-    /// Returns the stored session if `keep` would change nothing in it but the time of renewal.
-    /// Such a login leaves no audit record and is exempt from the rate limit, so that a user who
-    /// has reached the limit keeps their existing sessions.
+    /// Returns the stored session if `keep` would change nothing in it but the time of renewal. A
+    /// renewal without changes leaves no audit record and is exempt from the rate limit, so that a
+    /// user who has reached the limit keeps their existing sessions.
     pub(crate) fn unchanged_session(
         &self,
         person: &Actor,
@@ -160,12 +164,14 @@ impl Context {
         let stored = match query::session(view, key.number)? {
             Some(session) => Some(session),
             None => {
-                self.read(false).await?;
+                self.read_barrier().await?;
                 query::session(view, key.number)?
             }
         };
 
-        Ok(stored.filter(|session| session.digest == key.digest() && fits(key.kind, session)))
+        Ok(stored.filter(|session| {
+            session.digest == key.digest() && kind_matches_session(key.kind, session)
+        }))
     }
 
     /// Returns the user of the session `key`, or `None` if there is no valid session.

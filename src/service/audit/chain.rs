@@ -1,10 +1,10 @@
 //! Checks that this node's audit log is consistent with previously signed checkpoints.
 //!
-//! A node only signs what it has applied, and applied entries are committed, so every later audit
-//! log of the cluster must contain that record with that hash. A log without it was rewritten or
-//! rolled back on enough servers for Raft to accept the result. No server can repair that. Each
-//! server can only report it, and refuse to decrypt any key whose disclosure would be recorded in
-//! such a log.
+//! A node only signs what it has applied, and applied entries are committed. Every later audit log
+//! of the cluster must therefore contain the signed record with the same hash. A log without that
+//! record was rewritten or rolled back on enough servers for Raft to accept the result. No server
+//! can repair that. Each server can only report it, and refuse to decrypt any key, because the
+//! disclosure would be recorded in a log that cannot be trusted.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +20,7 @@ pub enum RecordPresence {
     /// The audit log contains the expected record, with the same hash.
     Yes,
     /// Undecided: the local audit log ends before the expected record, and without a quorum this
-    /// node cannot prove that the other nodes' logs do too.
+    /// node cannot tell whether the other nodes' logs are longer.
     NotYet,
     /// The expected record was archived and dropped, so only the archives can confirm it.
     Archived,
@@ -65,17 +65,17 @@ pub(crate) struct ChainConflict {
 }
 
 impl Context {
-    /// Checks whether the audit log contains the record `known`. If the local log is too short,
+    /// Checks whether the audit log has the record at `position`. If the local log is too short,
     /// retries after a linearizable read.
     pub async fn chain_contains(
         &self,
-        known: AuditPosition,
+        position: AuditPosition,
     ) -> Result<RecordPresence, ServiceError> {
-        if let Some(presence) = self.has_record(known)? {
+        if let Some(presence) = self.has_record(position)? {
             return Ok(presence);
         }
 
-        match self.read(false).await {
+        match self.read_barrier().await {
             Ok(_) => {}
             Err(error @ ServiceError::Store(_)) => return Err(error),
             // Without a quorum there is no proof that the other nodes' logs are not longer.
@@ -83,12 +83,14 @@ impl Context {
         }
 
         let ends = self.state_meta()?.audit.sequence;
-        Ok(self.has_record(known)?.unwrap_or(RecordPresence::No(ChainMismatch::Truncated { ends })))
+        Ok(self
+            .has_record(position)?
+            .unwrap_or(RecordPresence::No(ChainMismatch::Truncated { ends })))
     }
 
-    /// Checks the local audit log for `known`. Returns `None` if the log is too short.
-    fn has_record(&self, known: AuditPosition) -> Result<Option<RecordPresence>, StoreError> {
-        let AuditPosition { sequence, hash } = known;
+    /// Checks the local audit log for `position`. Returns `None` if the log is too short.
+    fn has_record(&self, position: AuditPosition) -> Result<Option<RecordPresence>, StoreError> {
+        let AuditPosition { sequence, hash } = position;
         let view = self.consensus().state_store();
         if holdfast_state::StateMeta::load(view)?.audit.sequence < sequence {
             return Ok(None);
@@ -96,7 +98,7 @@ impl Context {
 
         let records = query::audit_records(view, sequence, sequence, 1)?;
         let start = holdfast_state::StateMeta::load(view)?.audit_start();
-        let same = match records.first() {
+        let has_same_hash = match records.first() {
             Some(record) => record.hash() == hash,
             None if sequence == start.sequence => start.hash == hash,
             None if sequence < start.sequence => return Ok(Some(RecordPresence::Archived)),
@@ -106,11 +108,11 @@ impl Context {
             }
         };
 
-        Ok(Some(if same {
-            RecordPresence::Yes
+        if has_same_hash {
+            Ok(Some(RecordPresence::Yes))
         } else {
-            RecordPresence::No(ChainMismatch::DifferentHash)
-        }))
+            Ok(Some(RecordPresence::No(ChainMismatch::DifferentHash)))
+        }
     }
 
     /// Verifies the audit record of a just-proposed command that releases a secret. So far only the
@@ -129,9 +131,11 @@ impl Context {
         let AuditPosition { sequence, hash } = claimed;
         let record =
             query::audit_records(self.consensus().state_store(), sequence, sequence, 1)?.pop();
-        if record.is_some_and(|record| {
-            sequence > before && record.hash() == hash && is_expected(&record)
-        }) {
+        if let Some(record) = record
+            && sequence > before
+            && record.hash() == hash
+            && is_expected(&record)
+        {
             return Ok(());
         }
         Err(not_recorded())
@@ -148,14 +152,16 @@ impl Context {
 
         let earlier = claimed.sequence.saturating_sub(MAX_ENTRY_RECORDS as u64).max(before);
         let mut records = Vec::<AuditRecord>::new();
-        // The search goes backwards, because under load most records belong to other entries.
+        // Search backwards from the entry's last record, and stop at the first record of another
+        // entry. A forward search would be slow, because under load most records belong to other
+        // entries.
         for sequence in (earlier.saturating_add(1)..=claimed.sequence).rev() {
             let record =
                 query::audit_records(self.consensus().state_store(), sequence, sequence, 1)?.pop();
-            let is_of_entry = |record: &AuditRecord| {
-                records.first().is_none_or(|last| last.log_index == record.log_index)
-            };
-            let Some(record) = record.filter(is_of_entry) else { break };
+            let Some(record) = record else { break };
+            if records.first().is_some_and(|last| last.log_index != record.log_index) {
+                break;
+            }
             records.push(record);
         }
 
@@ -179,8 +185,8 @@ impl Context {
     }
 
     /// Blocks key decryption until [`Context::chain_compared`] is called, because a checkpoint from
-    /// before startup has yet to be compared. Only an unreachable quorum can delay the comparison,
-    /// and no key is decrypted without a quorum anyway.
+    /// before startup has yet to be compared. This costs no availability: only an unreachable
+    /// quorum can delay the comparison, and no key is decrypted without a quorum anyway.
     pub fn expect_comparison(&self) {
         self.chain.pending_comparisons.fetch_add(1, Ordering::Release);
     }

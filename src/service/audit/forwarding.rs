@@ -13,6 +13,15 @@ use holdfast_state::{CommandBody, Destination, Forwarded, StateMeta, query};
 use crate::context::new_request_id;
 use crate::{Context, ServiceError};
 
+/// How far the delivery of notification mail has progressed.
+#[derive(Debug)]
+pub struct MailProgress {
+    /// The sequence number of the last audit record that was considered for mail.
+    pub read: u64,
+    /// The disclosures up to that record that have undelivered mail.
+    pub pending: Vec<AuditRecord>,
+}
+
 /// Returns the progress report that `to` has received the records up to `sequence`.
 fn progress_at(to: Destination, sequence: u64) -> Forwarded {
     let none = Forwarded::default();
@@ -44,8 +53,8 @@ impl Context {
             return Ok(Vec::new());
         }
 
-        let known = query::forwarded(self.consensus().state_store())?.last(to);
-        self.records_after(known.max(sent)).await
+        let last_forwarded = query::forwarded(self.consensus().state_store())?.last(to);
+        self.records_after(last_forwarded.max(sent)).await
     }
 
     /// Returns the page of audit records that follows the record `sequence`.
@@ -62,12 +71,12 @@ impl Context {
     /// The caller should retry after a failure.
     pub async fn note_forwarded(&self, to: Destination, last: u64) -> Result<(), ServiceError> {
         let body = CommandBody::NoteForwarded(progress_at(to, last));
-        self.propose_as(self.node_proposer(), new_request_id(), body).await.map(drop)
+        self.propose_as(self.node_proposer(), new_request_id(), body).await?;
+        Ok(())
     }
 
-    /// Returns the sequence number of the last audit record that was considered for notification
-    /// mail, and the disclosures up to that record that have undelivered mail.
-    pub async fn mail_progress(&self) -> Result<(u64, Vec<AuditRecord>), ServiceError> {
+    /// Returns the progress of notification mail, as the replicated state records it.
+    pub async fn mail_progress(&self) -> Result<MailProgress, ServiceError> {
         self.scan(|view| {
             let Forwarded { mail, mail_pending, .. } = query::forwarded(view)?;
             let mut pending = Vec::new();
@@ -75,9 +84,11 @@ impl Context {
                 pending.extend(query::audit_records(view, sequence, sequence, 1)?);
             }
 
-            // No mail is sent for disclosures from before mail was configured.
-            let read = if mail == 0 { StateMeta::load(view)?.audit.sequence } else { mail };
-            Ok((read, pending))
+            // When mail is first configured, start at the head of the log, so that no mail is sent
+            // for earlier disclosures.
+            let has_started = mail != 0;
+            let read = if has_started { mail } else { StateMeta::load(view)?.audit.sequence };
+            Ok(MailProgress { read, pending })
         })
         .await
     }
@@ -89,14 +100,15 @@ impl Context {
     /// # Errors
     /// The caller should retry after a failure.
     pub async fn note_mailed(&self, read: u64, pending: BTreeSet<u64>) -> Result<(), ServiceError> {
-        let known = query::forwarded(self.consensus().state_store())?;
-        if read <= known.mail && known.mail_pending.is_subset(&pending) {
+        let forwarded = query::forwarded(self.consensus().state_store())?;
+        if read <= forwarded.mail && forwarded.mail_pending.is_subset(&pending) {
             return Ok(());
         }
 
-        let reached = Forwarded { mail_pending: pending, ..progress_at(Destination::Mail, read) };
-        let body = CommandBody::NoteForwarded(reached);
-        self.propose_as(self.node_proposer(), new_request_id(), body).await.map(drop)
+        let progress = Forwarded { mail_pending: pending, ..progress_at(Destination::Mail, read) };
+        let body = CommandBody::NoteForwarded(progress);
+        self.propose_as(self.node_proposer(), new_request_id(), body).await?;
+        Ok(())
     }
 
     /// Returns the host name of the device that an audit record's key belongs to, and the
@@ -120,6 +132,8 @@ impl Context {
         first: &AuditRecord,
     ) -> Result<Vec<AuditRecord>, ServiceError> {
         let view = self.consensus().state_store();
+
+        // Also read the record before `first`, to detect whether `first` begins its disclosure.
         let from = first.sequence.saturating_sub(1);
         let last = StateMeta::load(view)?.audit.sequence;
         let mut records = query::audit_records(view, from, last, limits::MAX_BOOT_KEYS + 1)?;
@@ -146,8 +160,9 @@ impl Context {
         Ok(query::user_domains(self.consensus().state_store())?)
     }
 
-    /// Returns the rule that decides which address template a user has. Only the setting and the
-    /// templates decide, so that no device can end the notifications of another device's users.
+    /// Returns the rule that decides which address template applies to a user. It depends only on
+    /// the setting and the templates, and not on what devices report, so that no device can stop
+    /// the notifications of another device's users.
     pub fn mail_domains(&self) -> Result<UserDomains, ServiceError> {
         Ok(query::trusted_user_domains(self.consensus().state_store(), &[])?)
     }
@@ -157,7 +172,8 @@ impl Context {
         self.scan(move |view| query::removed_people(view, &record)).await
     }
 
-    /// Returns the administrators, and those who were removed shortly before the record `last`.
+    /// Returns the current administrators, and the administrators who were removed shortly before
+    /// the record `last`.
     pub async fn recent_administrators(
         &self,
         last: AuditRecord,
@@ -170,12 +186,17 @@ impl Context {
     pub fn forwarding_lag(&self, to: Destination) -> Result<Duration, ServiceError> {
         let view = self.consensus().state_store();
         let forwarded = query::forwarded(view)?;
-        let pending = forwarded.mail_pending.first().filter(|_| to == Destination::Mail);
-        let next = pending.copied().unwrap_or_else(|| forwarded.last(to).saturating_add(1));
+        let next = if to == Destination::Mail
+            && let Some(pending) = forwarded.mail_pending.first()
+        {
+            *pending
+        } else {
+            forwarded.last(to).saturating_add(1)
+        };
 
-        let oldest = query::audit_records(view, next, u64::MAX, 1)?;
-        let waited =
-            |record: &AuditRecord| self.now().as_millis().saturating_sub(record.time.as_millis());
-        Ok(Duration::from_millis(oldest.first().map_or(0, waited)))
+        let records = query::audit_records(view, next, u64::MAX, 1)?;
+        let Some(oldest) = records.first() else { return Ok(Duration::ZERO) };
+        let age_ms = self.now().as_millis().saturating_sub(oldest.time.as_millis());
+        Ok(Duration::from_millis(age_ms))
     }
 }

@@ -43,6 +43,14 @@ struct RefusalTally {
     actor_name: Text,
 }
 
+/// The counted refusals that one command writes to the audit log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RefusalBatch {
+    /// The request id of the command, which stays the same across retries.
+    request_id: RequestId,
+    counts: Vec<RefusalCount>,
+}
+
 /// In-memory counts of refused calls, kept until they are written to the audit log as a batch.
 #[derive(Debug)]
 pub struct Refusals {
@@ -56,15 +64,15 @@ struct RefusalState {
     counts: BTreeMap<RefusalKind, RefusalTally>,
     /// The batch of refusals being committed, if any. It keeps its request id until the outcome is
     /// known, so that it is recorded only once.
-    pending: Option<(RequestId, Vec<RefusalCount>)>,
+    pending: Option<RefusalBatch>,
 }
 
 impl RefusalState {
     /// Returns true if a refusal of `actor` has been counted since the last batch.
     fn has_actor(&self, actor: &Actor) -> bool {
+        // Kinds sort by actor first, so this is the smallest possible key for `actor`.
         let lowest = RefusalKind { actor: actor.clone(), action: "", reason: "", device: None };
-        let first = self.counts.range(lowest..).next();
-        first.is_some_and(|(kind, _)| kind.actor == *actor)
+        self.counts.range(lowest..).next().is_some_and(|(kind, _)| kind.actor == *actor)
     }
 }
 
@@ -74,9 +82,9 @@ impl Refusals {
         Self { node, state: Mutex::default() }
     }
 
-    /// Counts one refusal. Each further kind of refusal by the same actor becomes a separate
-    /// record, so it is charged to the rate limit through `has_capacity`. If the limit is
-    /// exhausted, it is counted under `MERGED_ACTION`.
+    /// Counts one refusal. Each kind of refusal becomes a separate audit record, so every kind
+    /// after an actor's first is charged to the actor's rate limit through `has_capacity`. If the
+    /// limit is exhausted, the refusal is counted under `MERGED_ACTION`.
     pub fn count<'a>(
         &self,
         from: impl Into<Origin<'a>>,
@@ -89,19 +97,20 @@ impl Refusals {
         let mut state = self.state.lock();
 
         let mut kind = RefusalKind { actor: actor.clone(), action, reason, device };
-        let mut known = state.counts.contains_key(&kind);
-        if !known && state.has_actor(actor) && !has_capacity() {
+        let mut is_counted = state.counts.contains_key(&kind);
+        if !is_counted && state.has_actor(actor) && !has_capacity() {
             kind = RefusalKind {
                 actor: actor.clone(),
                 action: MERGED_ACTION,
                 reason: TOO_MANY_RECORDS,
                 device: None,
             };
-            known = state.counts.contains_key(&kind);
+            is_counted = state.counts.contains_key(&kind);
         }
 
-        // One slot is reserved for the overflow entry.
-        let kind = if known || state.counts.len() < MAX_REFUSAL_KINDS.saturating_sub(1) {
+        // A new kind needs a free slot in the batch. The last slot is reserved for the overflow
+        // entry, which counts all kinds that do not fit.
+        let kind = if is_counted || state.counts.len() < MAX_REFUSAL_KINDS.saturating_sub(1) {
             kind
         } else {
             RefusalKind {
@@ -112,9 +121,10 @@ impl Refusals {
             }
         };
 
-        let display_name = display_name.filter(|_| kind.actor == *actor);
+        // The overflow entry belongs to this node, so it must not get the actor's display name.
+        let is_own_tally = kind.actor == *actor;
         let tally = state.counts.entry(kind).or_default();
-        if let Some(display_name) = display_name {
+        if is_own_tally && let Some(display_name) = display_name {
             tally.actor_name.clone_from(display_name);
         }
         tally.count = tally.count.saturating_add(1);
@@ -123,28 +133,30 @@ impl Refusals {
 
     /// Returns the batch of refusals to audit, with its request id: the previous batch if it is
     /// still uncommitted, or else the refusals counted since. Returns `None` if there are none.
-    pub fn begin(&self) -> Option<(RequestId, Vec<RefusalCount>)> {
+    pub fn begin_batch(&self) -> Option<RefusalBatch> {
         let mut state = self.state.lock();
         if state.pending.is_none() && !state.counts.is_empty() {
-            let counts = std::mem::take(&mut state.counts);
-            let counts = counts.into_iter().map(|(kind, tally)| RefusalCount {
-                actor: kind.actor,
-                actor_name: tally.actor_name,
-                action: text(kind.action),
-                reason: text(kind.reason),
-                count: tally.count,
-                device: kind.device,
-                address: tally.address,
-            });
-            state.pending = Some((new_request_id(), counts.collect()));
+            let counts = std::mem::take(&mut state.counts)
+                .into_iter()
+                .map(|(kind, tally)| RefusalCount {
+                    actor: kind.actor,
+                    actor_name: tally.actor_name,
+                    action: text(kind.action),
+                    reason: text(kind.reason),
+                    count: tally.count,
+                    device: kind.device,
+                    address: tally.address,
+                })
+                .collect();
+            state.pending = Some(RefusalBatch { request_id: new_request_id(), counts });
         }
 
         state.pending.clone()
     }
 
-    /// Discards the batch of refusals from [`Refusals::begin`] once it has been committed or
+    /// Discards the batch of refusals from [`Refusals::begin_batch`] once it has been committed or
     /// rejected.
-    pub fn done(&self) {
+    pub fn finish_batch(&self) {
         self.state.lock().pending = None;
     }
 }
@@ -168,13 +180,13 @@ impl Context {
         reason: &'static str,
         device: Option<DeviceId>,
     ) {
-        self.counters().refused();
+        self.counters().count_refusal();
 
         let from: Origin<'a> = from.into();
         let source = RateLimitKey::for_refusals(from.actor);
-        let has_capacity =
-            || source.is_none_or(|source| self.record_limiter.reserve_uncounted(source).is_ok());
-        self.refusals.count(from, action, reason, device, has_capacity);
+        self.refusals.count(from, action, reason, device, || {
+            source.is_none_or(|source| self.record_limiter.reserve_uncounted(source).is_ok())
+        });
     }
 
     /// Counts a refused call from an unauthenticated client, attributed to this node.
@@ -193,22 +205,23 @@ impl Context {
     /// Fails if the proposal fails. The refusals are kept for the next flush, unless the state
     /// machine rejected them.
     pub async fn flush_refusals(&self) -> Result<(), ServiceError> {
-        let Some((request_id, counts)) = self.refusals.begin() else { return Ok(()) };
+        let Some(batch) = self.refusals.begin_batch() else { return Ok(()) };
 
-        let proposed =
-            self.propose_as(self.node_proposer(), request_id, CommandBody::Refusals(counts)).await;
-        match proposed {
-            // A retry of a rejected or invalid batch would not help, and would block all later
-            // ones.
+        let body = CommandBody::Refusals(batch.counts);
+        let result = self.propose_as(self.node_proposer(), batch.request_id, body).await;
+        match result {
+            // Discard the batch if it was committed, rejected or invalid. A retry of a rejected or
+            // invalid batch would fail again, and would block all later batches.
             Ok(_)
             | Err(
                 ServiceError::Rejected(_)
                 | ServiceError::Raft(RaftError::Refused(Refusal::Unreadable)),
-            ) => self.refusals.done(),
+            ) => self.refusals.finish_batch(),
             Err(_) => {}
         }
 
-        proposed.map(drop)
+        result?;
+        Ok(())
     }
 }
 
@@ -240,7 +253,7 @@ mod tests {
         }
         refusals.count((&agent(1), None), "FindKeys", "NOT_GRANTED", None, || true);
 
-        let (_, counts) = refusals.begin().unwrap();
+        let counts = refusals.begin_batch().unwrap().counts;
         assert_eq!(counts.iter().map(|refusal| refusal.count).collect::<Vec<_>>(), [5, 1]);
     }
 
@@ -253,27 +266,27 @@ mod tests {
 
         refusals.count(origin, "Login", "WRONG_PASSWORD", None, || true);
 
-        assert_eq!(refusals.begin().unwrap().1[0].actor_name, name);
+        assert_eq!(refusals.begin_batch().unwrap().counts[0].actor_name, name);
     }
 
     #[test]
     fn no_refusals_produce_no_batch() {
-        assert_eq!(refusals().begin(), None);
+        assert_eq!(refusals().begin_batch(), None);
     }
 
     #[test]
     fn a_batch_keeps_its_request_id_until_it_is_recorded() {
         let refusals = refusals();
         refusals.count((&agent(1), None), "FindKeys", "NOT_GRANTED", None, || true);
-        let first = refusals.begin().unwrap();
+        let first = refusals.begin_batch().unwrap();
 
         refusals.count((&agent(2), None), "FindKeys", "NOT_GRANTED", None, || true);
-        assert_eq!(refusals.begin().unwrap(), first);
+        assert_eq!(refusals.begin_batch().unwrap(), first);
 
-        refusals.done();
-        let (id, counts) = refusals.begin().unwrap();
-        assert_ne!(id, first.0);
-        assert_eq!(counts[0].actor, agent(2));
+        refusals.finish_batch();
+        let second = refusals.begin_batch().unwrap();
+        assert_ne!(second.request_id, first.request_id);
+        assert_eq!(second.counts[0].actor, agent(2));
     }
 
     #[test]
@@ -284,7 +297,7 @@ mod tests {
         }
         refusals.count((&agent(0), None), "FindKeys", "NOT_GRANTED", None, || true);
 
-        let (_, counts) = refusals.begin().unwrap();
+        let counts = refusals.begin_batch().unwrap().counts;
         assert_eq!(counts.len(), MAX_REFUSAL_KINDS);
         assert_eq!(counts.iter().map(|refusal| refusal.count).sum::<u64>(), 1101);
         let rest = counts.iter().find(|refusal| refusal.reason.as_str() == "OVERFLOW").unwrap();
@@ -299,7 +312,7 @@ mod tests {
         }
         refusals.count((&agent(2), None), "FindKeys", "NOT_AN_OPERATOR", None, || false);
 
-        let (_, counts) = refusals.begin().unwrap();
+        let counts = refusals.begin_batch().unwrap().counts;
         let actual = counts.iter().map(|refusal| {
             (&refusal.actor, refusal.action.as_str(), refusal.reason.as_str(), refusal.count)
         });

@@ -10,8 +10,9 @@ impl Context {
     /// Commits the [`CommandBody::AdmitNode`] that audits the admission of a new server, and
     /// returns its log position.
     ///
-    /// The caller releases the root key after this call, so the conditions of a disclosure apply:
-    /// the record must be in this node's own audit log, and that log must match its checkpoints.
+    /// The caller releases the root key after this call, so the same conditions apply as for a
+    /// disclosure: the record must be in this node's own audit log, and that log must match its
+    /// checkpoints.
     ///
     /// # Errors
     /// Fails if the cluster is sealed, the node id was already used, or the audit log conflicts

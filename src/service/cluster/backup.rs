@@ -35,9 +35,10 @@ impl BackupService {
     /// Returns the key check value of the current root key if this node has unlocked the keyring
     /// with it, so that [`BackupService::key`] can certify a key.
     pub fn unlocked_root_check(&self) -> Result<Option<[u8; 32]>, ServiceError> {
-        let keyring = query::keyring(self.context.consensus().state_store())?;
-        let unlocked = keyring.filter(|keyring| self.sealing.has_unlocked(keyring));
-        Ok(unlocked.map(|keyring| keyring.root_check))
+        let Some(keyring) = query::keyring(self.context.consensus().state_store())? else {
+            return Ok(None);
+        };
+        Ok(self.sealing.has_unlocked(&keyring).then_some(keyring.root_check))
     }
 
     /// Returns this node's backup key for the current root key. If there is none yet, it is
@@ -48,12 +49,14 @@ impl BackupService {
     /// access the key's file. Another node may be able to write the backup.
     pub async fn key(&self) -> Result<BackupKey, ServiceError> {
         let keyring = self.keyring()?;
-        let aborted = |_| ServiceError::Unexpected("a read task was aborted");
+        let task_aborted_error = |_| ServiceError::Unexpected("a read task was aborted");
 
         let context = Arc::clone(&self.context);
         let root_check = keyring.root_check;
-        let stored = holdfast_core::runtime::blocking(move || stored_key(&context, root_check));
-        if let Some(key) = stored.await.map_err(aborted)?? {
+        let stored = holdfast_core::runtime::blocking(move || stored_key(&context, root_check))
+            .await
+            .map_err(task_aborted_error)??;
+        if let Some(key) = stored {
             return Ok(key);
         }
 
@@ -66,11 +69,12 @@ impl BackupService {
         })?;
 
         let context = Arc::clone(&self.context);
-        let issued = holdfast_core::runtime::blocking(move || {
+        holdfast_core::runtime::blocking(move || {
             let _one_at_a_time = context.backup_key_lock.lock();
             load_or_issue(&context, &root, &keyring)
-        });
-        issued.await.map_err(aborted)?
+        })
+        .await
+        .map_err(task_aborted_error)?
     }
 
     fn keyring(&self) -> Result<Keyring, ServiceError> {
@@ -82,7 +86,7 @@ impl BackupService {
     ///
     /// # Errors
     /// Fails if no quorum commits the record. The backup must not be released in that case.
-    pub async fn record(&self, permit: &Permit, id: RequestId) -> Result<(), ServiceError> {
+    pub async fn audit_release(&self, permit: &Permit, id: RequestId) -> Result<(), ServiceError> {
         let details = AuditDetails::of(Detail::Event, AuditCode::Backup)
             .with(Detail::Node, self.context.node());
         let body = CommandBody::ClusterChange { details };
@@ -138,32 +142,34 @@ impl BackupService {
     /// # Errors
     /// Fails if the snapshot cannot be taken, or if the root key was replaced since `key` was
     /// loaded.
-    pub async fn take(&self, key: &BackupKey) -> Result<BackupStream, ServiceError> {
-        // Any failure other than low disk space stops the server.
+    pub async fn take_backup(&self, key: &BackupKey) -> Result<BackupStream, ServiceError> {
+        // A missing snapshot means low disk space, because any other failure stops the server.
         let full = RaftError::Refused(Refusal::DiskLow);
         let file = self.context.consensus().take_snapshot().await.ok_or(full)?;
 
-        // A backup that one root key opens and whose keyring needs another could not be restored.
+        // Fail if the root key has been replaced since `key` was loaded. The backup would be
+        // encrypted for the old root key while its keyring needs the new root key, so it could not
+        // be restored.
         if self.keyring()?.root_check != *key.authority().root_check() {
             return Err(Rejection::KeyringChanged.into());
         }
 
-        // The head is read after the snapshot, so a state that contains this record contains every
-        // record of the snapshot.
+        // Read the audit head after taking the snapshot, so that the head is at least as new as the
+        // snapshot. Any state that contains the head then contains every record of the snapshot.
         let audit = self.context.state_meta()?.audit;
         BackupStream::new(key, file, audit, self.context.now())
             .map_err(|_| ServiceError::Unexpected("a backup can't be signed"))
     }
 }
 
-fn unusable(error: impl std::fmt::Display) -> ServiceError {
+fn unusable_key_error(error: impl std::fmt::Display) -> ServiceError {
     ServiceError::Sealed(format!("the backup key can't be used: {error}"))
 }
 
 /// Returns the stored backup key, unless it belongs to an earlier root key, which may be
 /// compromised.
 fn stored_key(context: &Context, root_check: [u8; 32]) -> Result<Option<BackupKey>, ServiceError> {
-    let stored = context.consensus().data_dir().backup_key().map_err(unusable)?;
+    let stored = context.consensus().data_dir().backup_key().map_err(unusable_key_error)?;
     Ok(stored.filter(|key| *key.authority().root_check() == root_check))
 }
 
@@ -176,9 +182,9 @@ fn load_or_issue(
         return Ok(key);
     }
 
-    let key = BackupKey::issue(root, keyring.cluster, context.node(), &mut system_rng());
-    let key = key.map_err(|_| ServiceError::Unexpected("a backup key can't be generated"))?;
-    context.consensus().data_dir().store_backup_key(&key).map_err(unusable)?;
+    let key = BackupKey::issue(root, keyring.cluster, context.node(), &mut system_rng())
+        .map_err(|_| ServiceError::Unexpected("a backup key can't be generated"))?;
+    context.consensus().data_dir().store_backup_key(&key).map_err(unusable_key_error)?;
     Ok(key)
 }
 
@@ -223,7 +229,9 @@ pub fn check_chain(
         }
 
         head = verify_chain(head, &page)?;
-        page.iter().try_for_each(|record| erasures.verify_next(record))?;
+        for record in &page {
+            erasures.verify_next(record)?;
+        }
         progress(head.sequence - meta.audit_start().sequence, backup.record_count(Table::Audit));
     }
 
@@ -231,8 +239,8 @@ pub fn check_chain(
     if is_complete { Ok(head) } else { Err(BackupCheckError::ChainEnd) }
 }
 
-/// Decrypts every key in an offline state. A sample would make the result a matter of chance.
-/// `progress` receives the numbers of tested and of all keys.
+/// Decrypts every key in an offline state. All keys are tested, because a sample would make the
+/// result a matter of chance. `progress` receives the number of tested keys and the total number.
 pub fn check_keys(
     backup: &PendingRestore,
     root: &RootKey,

@@ -1,8 +1,9 @@
 //! Decides whether this server obeys a fence order.
 //!
-//! The decision uses only the local state, because the server may have returned alone or sealed,
-//! and because the first fenced server may take the quorum from the second. Nothing that the
-//! sender's cluster knows counts: anyone with a backup and its root key can create such a cluster.
+//! The decision uses only the local state, because there may be no quorum: the server may have come
+//! back alone or sealed, and fencing one server may cost the remaining servers their quorum. The
+//! state of the sender's cluster is not trusted, because anyone with a backup and its root key can
+//! create a restored cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -53,8 +54,8 @@ pub struct Fence {
     authorities: Arc<Authorities>,
     backups: BackupService,
     is_fenced: watch::Sender<bool>,
-    /// Serialises the writes of an order, which all restored servers deliver at the same time.
-    /// While the server is frozen, only one thread therefore waits for the disk.
+    /// Serialises the writes of an order, which all restored servers deliver at the same time. If
+    /// the disk hangs, only one thread therefore waits for it.
     write_lock: Arc<Mutex<()>>,
     /// The time of the last command before this start, or of the start if there was none.
     last_active: Timestamp,
@@ -72,8 +73,9 @@ impl Fence {
         let is_fenced = watch::Sender::default();
         let write_lock = Arc::default();
 
-        let meta = StateMeta::load(context.consensus().state_store());
-        let meta = meta.inspect_err(|fault| context.report_fault(fault)).unwrap_or_default();
+        let meta = StateMeta::load(context.consensus().state_store())
+            .inspect_err(|fault| context.report_fault(fault))
+            .unwrap_or_default();
         let last_active = if meta.cluster.is_some() { meta.time } else { context.now() };
         let started = Instant::now();
 
@@ -105,14 +107,16 @@ impl Fence {
 
         let turn = Arc::clone(&self.write_lock).lock_owned().await;
         // The task continues if the caller disconnects, so a stored order always stops the server.
-        let stored = holdfast_core::runtime::blocking(move || {
+        holdfast_core::runtime::blocking(move || {
             let _one_at_a_time = turn;
             let markers = self.context.consensus().data_dir().fence_markers();
-            if !markers.set(&order).map_err(FenceRefusal::Storage)? {
+            let is_stored = markers.set(&order).map_err(FenceRefusal::Storage)?;
+            if !is_stored {
                 return Err(FenceRefusal::Undone);
             }
 
-            if !self.is_fenced.send_replace(true) {
+            let was_fenced = self.is_fenced.send_replace(true);
+            if !was_fenced {
                 tracing::warn!(
                     %administrator,
                     order = %order.fields().id,
@@ -121,17 +125,18 @@ impl Fence {
                 );
             }
             Ok(())
-        });
-
-        stored.await.map_err(|_| ServiceError::Unexpected("a write task was aborted"))?
+        })
+        .await
+        .map_err(|_| ServiceError::Unexpected("a write task was aborted"))?
     }
 
-    /// Returns the time as if none had passed while the server was switched off, because an order
-    /// may wait for the server for longer than its signer's certificate is valid.
+    /// Returns the current time, not counting the time for which the server was switched off. The
+    /// signer's certificate is checked at this time, because an order may wait for the server for
+    /// longer than that certificate is valid.
     fn time_without_outage(&self) -> Timestamp {
         let uptime_ms = self.started.elapsed().as_secs().saturating_mul(1000);
-        let time = Timestamp::from_millis(self.last_active.as_millis().saturating_add(uptime_ms));
-        time.min(self.context.now())
+        Timestamp::from_millis(self.last_active.as_millis().saturating_add(uptime_ms))
+            .min(self.context.now())
     }
 
     /// Returns the administrator who has signed a valid order.
@@ -155,15 +160,21 @@ impl Fence {
             return Err(FenceRefusal::NotSuperseded);
         }
 
-        let needed = RootKeyId::of(key.authority().root_check());
-        order.verify_root_key(key.authority()).map_err(|_| FenceRefusal::RootKey(needed))?;
+        let root_key_id = RootKeyId::of(key.authority().root_check());
+        order.verify_root_key(key.authority()).map_err(|_| FenceRefusal::RootKey(root_key_id))?;
 
-        let chain = order.signer().map_err(not_accepted)?.iter().map(|der| der.to_vec()).collect();
+        let chain = order
+            .verify_user_signature()
+            .map_err(not_accepted)?
+            .iter()
+            .map(|der| der.to_vec())
+            .collect();
         let peer = PeerCertificates::new(chain, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
-        // The signer chooses the time of signing, so that time alone would revive old certificates.
-        let when = fields.signed_at.max(self.time_without_outage());
-        let signer = identify(&peer, &self.authorities, identity.cluster, when);
-        let signer = signer.map_err(not_accepted)?;
+        // Check the certificate no earlier than this server's own time. The signer chooses
+        // `signed_at`, and could otherwise backdate an order to use an expired certificate.
+        let time = fields.signed_at.max(self.time_without_outage());
+        let signer =
+            identify(&peer, &self.authorities, identity.cluster, time).map_err(not_accepted)?;
 
         self.context.check_denied(&signer).map_err(|error| match error {
             ServiceError::Denied(denied) => not_accepted(denied),

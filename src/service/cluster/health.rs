@@ -22,8 +22,10 @@ impl Context {
         self.check_fresh()?;
 
         let timeout = self.consensus().extend_for_distance(PROBE_TIMEOUT);
-        let read = tokio::time::timeout(timeout, self.read(false)).await;
-        read.map_err(|_| RaftError::NoLeader)?.map(drop)
+        tokio::time::timeout(timeout, self.read_barrier())
+            .await
+            .map_err(|_| RaftError::NoLeader)??;
+        Ok(())
     }
 
     /// Checks that this node can commit the audit record of a disclosure and decrypt the key.

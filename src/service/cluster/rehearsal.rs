@@ -15,18 +15,19 @@ pub struct Rehearsal {
 }
 
 impl Rehearsal {
-    /// Checks that the rehearsal is evidence for a cluster with `stored` keys. A backup always
-    /// lacks the newest keys. The share counts restored keys, because a device can store keys that
-    /// never decrypt.
-    fn check(&self, stored: u64) -> Result<(), FieldError> {
+    /// Checks that the rehearsal is meaningful for a cluster with `stored_keys` keys: at least one
+    /// key was decrypted, and at least half were restored. Not all keys are required, because a
+    /// backup always lacks the newest keys. The half counts restored keys instead of decrypted
+    /// keys, because a device can store keys that never decrypt.
+    fn check(&self, stored_keys: u64) -> Result<(), FieldError> {
         let Self { keys_restored, keys_decrypted, .. } = *self;
-        if keys_decrypted > 0 && keys_restored >= stored.div_ceil(2) {
+        if keys_decrypted > 0 && keys_restored >= stored_keys.div_ceil(2) {
             return Ok(());
         }
 
         let problem = format!(
             "has {keys_restored} keys, of which {keys_decrypted} were decrypted, and the cluster \
-             has {stored}. A rehearsal needs at least half of them. Store a new backup, with \
+             has {stored_keys}. A rehearsal needs at least half of them. Store a new backup, with \
              \"Back up now\" in the portal or with `holdfast backup create`, and rehearse again"
         );
         Err(FieldError::new("backup", problem))
@@ -44,13 +45,15 @@ impl Context {
         id: RequestId,
         rehearsal: Rehearsal,
     ) -> Result<Option<Changed>, ServiceError> {
-        let stored = self.read_linearizable(permit, query::count_keys).await?;
-        if stored == 0 {
+        let stored_keys = self.read_linearizable(permit, query::count_keys).await?;
+        if stored_keys == 0 {
             return Ok(None);
         }
 
-        rehearsal.check(stored)?;
-        self.change(permit, id, CommandBody::RecordRehearsal(rehearsal.backup)).await.map(Some)
+        rehearsal.check(stored_keys)?;
+        let body = CommandBody::RecordRehearsal(rehearsal.backup);
+        let change = self.change(permit, id, body).await?;
+        Ok(Some(change))
     }
 }
 

@@ -31,49 +31,55 @@ impl Context {
     /// Returns the current settings, and the edits of `change` with its secrets encrypted.
     ///
     /// With `sealing`, a secret that is already stored or pending keeps its ciphertext, so that a
-    /// retry is recognised and a repeated command changes nothing. A dry run leaves no audit
-    /// record, and must pass `None`: it could otherwise be used to guess a password. A stored
-    /// secret whose recipient changes is encrypted again, which shows the state machine that the
-    /// caller knows it.
+    /// retry is recognised and a repeated command changes nothing. A dry run must pass `None`: it
+    /// leaves no audit record, so the comparison could be used to guess a password unnoticed. If
+    /// the change sends a stored secret to a new recipient, the secret is always encrypted again.
+    /// The new ciphertext shows the state machine that the caller knows the secret.
     pub async fn prepare_settings(
         &self,
         permit: &Permit,
         change: &SettingsChange,
         sealing: Option<&Sealing>,
     ) -> Result<(Settings, Vec<SettingEdit>), ServiceError> {
-        let read = self.read_linearizable(permit, |view| {
-            let settings = query::settings(view, &SettingGroup::ALL)?;
-            Ok((settings, query::pending_changes(view, 0, usize::MAX)?, query::keyring(view)?))
-        });
-        let (settings, pending, keyring) = read.await?;
+        let (settings, pending, keyring) = self
+            .read_linearizable(permit, |view| {
+                let settings = query::settings(view, &SettingGroup::ALL)?;
+                Ok((settings, query::pending_changes(view, 0, usize::MAX)?, query::keyring(view)?))
+            })
+            .await?;
 
-        let epoch = keyring.and_then(|mut keyring| keyring.epochs.pop());
-        let epoch = epoch.ok_or(ServiceError::NotInitialised)?;
+        let epoch = keyring
+            .and_then(|mut keyring| keyring.epochs.pop())
+            .ok_or(ServiceError::NotInitialised)?;
         let recipient =
             EscrowPublicKey { cluster: self.cluster(), epoch: epoch.epoch, key: epoch.public_key };
 
-        let new = settings.clone().with(&change.edits);
-        let mut known: Vec<_> = settings.entries().collect();
+        let new_settings = settings.clone().with(&change.edits);
+
+        // Collect the ciphertexts that may be reused: those in the settings and those in pending
+        // changes.
+        let mut stored_edits: Vec<_> = settings.entries().collect();
         for change in &pending {
             if let CommandBody::EditSettings(edits) = &change.command.body {
-                known.extend(edits.iter());
+                stored_edits.extend(edits.iter());
             }
         }
-        known.retain(|edit| {
+
+        // Do not reuse the current value of a setting whose recipient changes.
+        stored_edits.retain(|edit| {
             settings.get(edit.key()) != Some(edit.value())
-                || !settings.changes_recipient(&new, edit.key())
+                || !settings.changes_recipient(&new_settings, edit.key())
         });
 
         let decryptor = sealing.and_then(|sealing| sealing.decryptor().ok());
         let mut edits = change.edits.clone();
         for (name, secret) in &change.secrets {
-            let open =
-                |edit: &SettingEdit| decryptor.as_ref()?.open_setting(name, edit.value()).ok();
-            let same = known
-                .iter()
-                .find(|edit| edit.key() == *name && open(edit).as_ref() == Some(secret));
-            let sealed = match same {
-                Some(same) => same.value().to_owned(),
+            let same_secret = stored_edits.iter().filter(|edit| edit.key() == *name).find(|edit| {
+                let Some(decryptor) = &decryptor else { return false };
+                decryptor.open_setting(name, edit.value()).is_ok_and(|stored| stored == *secret)
+            });
+            let sealed = match same_secret {
+                Some(edit) => edit.value().to_owned(),
                 None => seal_setting(&recipient, name, secret, &mut system_rng())
                     .map_err(|_| ServiceError::Unexpected("a secret can't be encrypted"))?,
             };
@@ -83,14 +89,15 @@ impl Context {
         Ok((settings, edits))
     }
 
-    /// Commits the audit record of a connection test, which must not begin if this fails.
+    /// Commits the audit record of a connection test. The test must not begin if this fails.
     pub async fn audit_connection_test(
         &self,
         permit: &Permit,
         id: RequestId,
         details: AuditDetails,
     ) -> Result<(), ServiceError> {
-        self.propose(permit, id, CommandBody::ClusterChange { details }).await.map(drop)
+        self.propose(permit, id, CommandBody::ClusterChange { details }).await?;
+        Ok(())
     }
 
     /// Records that the mail server of `tested` has accepted a test mail.
@@ -100,12 +107,13 @@ impl Context {
         tested: &Settings,
     ) -> Result<(), ServiceError> {
         let body = CommandBody::RecordMailTest(tested.mail_digest());
-        self.propose(permit, new_request_id(), body).await.map(drop)
+        self.propose(permit, new_request_id(), body).await?;
+        Ok(())
     }
 
     /// Returns the revision of the settings after a change has been committed.
     pub async fn settings_revision(&self) -> Result<u64, ServiceError> {
-        self.read(false).await.map_err(ServiceError::after_commit)?;
+        self.read_barrier().await.map_err(ServiceError::after_commit)?;
         Ok(query::settings_revision(self.consensus().state_store())?)
     }
 
@@ -123,9 +131,16 @@ impl Context {
         let view = self.consensus().state_store();
         let settings = query::settings(view, &[SettingGroup::Login])?;
 
-        let without = settings.list("self_service.without").into_iter().map(str::parse);
-        let domains = settings.table("self_service.claims").into_keys();
-        let domains = domains.map(|domain| Text::name("self_service.claims", domain));
-        Ok((without.collect::<Result<_, _>>()?, domains.collect::<Result<_, _>>()?))
+        let excluded_groups = settings
+            .list("self_service.without")
+            .into_iter()
+            .map(str::parse)
+            .collect::<Result<Vec<GroupName>, _>>()?;
+        let domains = settings
+            .table("self_service.claims")
+            .into_keys()
+            .map(|domain| Text::name("self_service.claims", domain))
+            .collect::<Result<Vec<Text>, _>>()?;
+        Ok((excluded_groups, domains))
     }
 }

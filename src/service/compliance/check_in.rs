@@ -11,7 +11,7 @@ use holdfast_state::{Accepted, CheckIn, CommandBody, query};
 use tokio::sync::oneshot;
 
 use super::may_start_encryption;
-use crate::context::{CheckInResult, WaitingCheckIn, new_request_id};
+use crate::context::{CheckInResult, StoredCheckIn, WaitingCheckIn, new_request_id};
 use crate::proposing::ProposalResult;
 use crate::proposing::rate_limit::RateLimitKey;
 use crate::{Context, ReportResponse, ServiceError};
@@ -21,16 +21,18 @@ pub(crate) const CHECK_IN_DELAY: Duration = Duration::from_millis(300);
 
 impl Context {
     /// Stores that the last report of `device` is still accurate, and returns what the agent should
-    /// do next. `digest` is the one from the device's last response. Returns `None` if the device
-    /// has to send a full report instead, whose response then explains any refusal.
+    /// do next. `digest` is the digest from the device's last response. Returns `None` if the
+    /// device has to send a full report instead. If the check-in was refused, the response to that
+    /// report gives the reason.
     pub async fn check_in(
         self: &Arc<Self>,
         permit: &Permit,
         device: DeviceId,
         digest: u64,
     ) -> Result<Option<ReportResponse>, ServiceError> {
-        // The state machine decides. This check only spares an outdated digest the wait, so that a
-        // rotation after a disclosure is not delayed.
+        // The state machine checks the digest again and has the last word. Checking here lets a
+        // device with an outdated digest skip the wait for the batch, so that a rotation after a
+        // disclosure is not delayed.
         let record = query::device(self.consensus().state_store(), device)?;
         let Some(record) = record.filter(|record| record.digest() == digest) else {
             return Ok(None);
@@ -41,20 +43,28 @@ impl Context {
             return Ok(None);
         };
 
-        let present = record.volumes.iter().filter(|volume| !volume.gone);
-        let mut reported = present.filter_map(|volume| volume.compliance.as_ref());
-        let may_encrypt = reported.any(|(volume, _)| may_start_encryption(volume));
+        let may_encrypt = record
+            .volumes
+            .iter()
+            .filter(|volume| !volume.gone)
+            .filter_map(|volume| volume.compliance.as_ref())
+            .any(|(volume, _)| may_start_encryption(volume));
 
         let certificate = permit.caller().certificate();
         let address = permit.caller().address();
-        let result = self.enqueue_check_in(CheckIn { device, digest, certificate, address }).await;
-        let result = result.unwrap_or(Err(RaftError::OutcomeUnknown));
+        let check_in = CheckIn { device, digest, certificate, address };
+        let result =
+            self.enqueue_check_in(check_in).await.unwrap_or(Err(RaftError::OutcomeUnknown));
+
+        // Refund the rate limit only if the check-in was certainly not stored.
         if result.as_ref().is_err_and(|error| *error != RaftError::OutcomeUnknown) {
             reservation.refund();
         }
 
-        let Some((accepted, position)) = result? else { return Ok(None) };
-        self.report_response(permit, device, may_encrypt, accepted, position).await.map(Some)
+        let Some(StoredCheckIn { accepted, position }) = result? else { return Ok(None) };
+        let response =
+            self.report_response(permit, device, may_encrypt, accepted, position).await?;
+        Ok(Some(response))
     }
 
     /// Adds a check-in to the next batch, and returns the channel for its result.
@@ -65,34 +75,39 @@ impl Context {
             // A separate task, so that the batch does not depend on a call that may be cancelled.
             tokio::spawn(propose_after_delay(Arc::downgrade(self)));
         }
-        waiting.push((check_in, sender));
+        waiting.push(WaitingCheckIn { check_in, sender });
 
         result
     }
 
     /// Proposes one log entry with these check-ins, and sends each of them its result.
     async fn propose_check_ins(&self, batch: Vec<WaitingCheckIn>) {
-        let (check_ins, senders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        let (check_ins, senders): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|waiting| (waiting.check_in, waiting.sender)).unzip();
         let body = CommandBody::CheckIns(check_ins);
-        let proposed = self.propose_as(self.node_proposer(), new_request_id(), body).await;
-        let mut results = match proposed {
+        let answer = self.propose_as(self.node_proposer(), new_request_id(), body).await;
+
+        // `Err(Some(_))` passes a Raft error on to every device. `Err(None)` makes every device
+        // send a full report.
+        let mut results = match answer {
             Ok(ProposalResult { accepted: Accepted::CheckedIn(results), position, .. }) => {
-                Ok(results.into_iter().map(move |result| (result, position)))
+                Ok(results.into_iter().map(move |accepted| StoredCheckIn { accepted, position }))
             }
             Err(ServiceError::Raft(error)) => Err(Some(error)),
-            // The state machine has audited its rejection of this node's command.
+            // The state machine has already audited its rejection of this node's command, so no
+            // error is passed on.
             Ok(_) | Err(_) => Err(None),
         };
 
         for sender in senders {
             let result = match &mut results {
                 Ok(results) => {
-                    Ok(results.next().filter(|(accepted, _)| *accepted != Accepted::Nothing))
+                    Ok(results.next().filter(|stored| stored.accepted != Accepted::Nothing))
                 }
                 Err(Some(error)) => Err(error.clone()),
                 Err(None) => Ok(None),
             };
-            // A cancelled call needs no result.
+            // Sending fails only if the call was cancelled, and then nobody needs the result.
             drop(sender.send(result));
         }
     }

@@ -20,6 +20,7 @@ use sha2::{Digest as _, Sha256};
 
 use self::coverage::Coverage;
 use crate::audit::{AuditService, signing_time};
+use crate::context::Context;
 use crate::error::ServiceError;
 
 /// The text about a device, signed by this node.
@@ -52,30 +53,29 @@ impl AuditService {
     ) -> Result<SignedEvidence, ServiceError> {
         let context = &self.context;
         context.check_chain()?;
-        let audited = context.propose(permit, request_id, CommandBody::AuditEvidence(device));
-        context.wait_applied(audited.await?.position).await?;
+        let answer =
+            context.propose(permit, request_id, CommandBody::AuditEvidence(device)).await?;
+        context.wait_applied(answer.position).await?;
 
-        let facts = context.scan(move |view| query::device_evidence(view, device)).await?;
-        let facts = facts.ok_or(ServiceError::NoSuchDevice)?;
+        let facts = context
+            .scan(move |view| query::device_evidence(view, device))
+            .await?
+            .ok_or(ServiceError::NoSuchDevice)?;
 
-        // Read after the facts, the coverage includes what was archived or deleted in the meantime.
+        // Read the coverage after the facts, so that it accounts for any records that were archived
+        // or deleted while the facts were read.
         let has_newer_backup = context.consensus().faults().is_failing(FaultKind::NewerBackup);
         let coverage = context.scan(move |view| Coverage::read(view, has_newer_backup)).await?;
         let time = signing_time(&context.state_meta()?, context.now());
 
-        let describe = |mark: &Option<Mark>| {
-            let Some(mark @ Mark { at, by, .. }) = mark else { return Ok("no".to_owned()) };
-            let reason = mark.shown_reason();
-            // The identity of a login is permanent, but tells a reader nothing.
-            let name = context.display_name(by, *at)?;
-            let separator = if name.is_empty() { "" } else { ", " };
-            Ok::<_, ServiceError>(format!("{} by {name}{separator}{by}: {reason}", date(*at)))
+        let marks = MarkTexts {
+            lost: describe_mark(context, facts.lost.as_ref())?,
+            retired: describe_mark(context, facts.device.retired.as_ref())?,
+            hold: describe_mark(context, facts.hold.as_ref())?,
         };
-        let marks =
-            [describe(&facts.lost)?, describe(&facts.device.retired)?, describe(&facts.hold)?];
 
         let signer = self.signer.borrow();
-        let text = text_of(&facts, &coverage, marks, signer.cluster(), time);
+        let text = format_evidence(&facts, &coverage, marks, signer.cluster(), time);
         let text_sha256 = Sha256::digest(&text).into();
         let fields = EvidenceFields { device, text_sha256, head: facts.head, time };
         let signature = signer
@@ -93,40 +93,62 @@ impl AuditService {
     }
 }
 
+/// The descriptions of the marks that a device can have.
+struct MarkTexts {
+    lost: String,
+    retired: String,
+    hold: String,
+}
+
+/// Describes when, by whom and why a mark was set, or returns "no" if it is not set.
+fn describe_mark(context: &Context, mark: Option<&Mark>) -> Result<String, ServiceError> {
+    let Some(mark @ Mark { at, by, .. }) = mark else { return Ok("no".to_owned()) };
+
+    let reason = mark.shown_reason();
+    // Add the display name, because the permanent id of a login means nothing to a reader.
+    let name = context.display_name(by, *at)?;
+    let separator = if name.is_empty() { "" } else { ", " };
+    Ok(format!("{} by {name}{separator}{by}: {reason}", format_date(*at)))
+}
+
 /// Returns the statement about a device. Every value that a device or a caller chose follows a
 /// label and has no control characters, so it cannot pass for a line of its own.
-fn text_of(
+fn format_evidence(
     facts: &DeviceEvidence,
     coverage: &Coverage,
-    [lost, retired, hold]: [String; 3],
+    marks: MarkTexts,
     cluster: ClusterId,
     now: Timestamp,
 ) -> String {
     let DeviceEvidence { device, head, .. } = facts;
     let mut lines = vec![
         "HOLDFAST DEVICE EVIDENCE".to_owned(),
-        field("Produced", date(now)),
-        field("Cluster", cluster),
-        field("Audit log head", format!("{}:{}", head.sequence, hex::encode(head.hash))),
+        format_field("Produced", format_date(now)),
+        format_field("Cluster", cluster),
+        format_field("Audit log head", format!("{}:{}", head.sequence, hex::encode(head.hash))),
         "\nPERIODS THAT THE RECORDS COVER".to_owned(),
         coverage.lines(now).join("\n"),
         "\nDEVICE".to_owned(),
-        field("Device id", device.id),
-        field("Host name", &device.host_name),
-        field("Serial number", &device.serial_number),
-        field("Firmware UUID", device.firmware().map(|uuid| uuid.to_string()).unwrap_or_default()),
-        field("Manufacturer", &device.manufacturer),
-        field("Model", &device.model),
-        field("Operating system", &device.operating_system),
-        field("First seen", date(device.first_seen)),
-        field("Last contact", date(device.last_contact)),
-        field("Marked as lost", lost),
-        field("Retired", retired),
-        field("Legal hold", hold),
+        format_field("Device id", device.id),
+        format_field("Host name", &device.host_name),
+        format_field("Serial number", &device.serial_number),
+        format_field(
+            "Firmware UUID",
+            device.firmware().map(|uuid| uuid.to_string()).unwrap_or_default(),
+        ),
+        format_field("Manufacturer", &device.manufacturer),
+        format_field("Model", &device.model),
+        format_field("Operating system", &device.operating_system),
+        format_field("First seen", format_date(device.first_seen)),
+        format_field("Last contact", format_date(device.last_contact)),
+        format_field("Marked as lost", marks.lost),
+        format_field("Retired", marks.retired),
+        format_field("Legal hold", marks.hold),
     ];
 
-    let merged = facts.merged.iter().map(|other| format!("{} ({})", other.id, other.host_name));
-    lines.extend(merged.map(|record| field("Merged with", record)));
+    for other in &facts.merged {
+        lines.push(format_field("Merged with", format!("{} ({})", other.id, other.host_name)));
+    }
     if device.is_shared {
         lines.push("  Several machines have used this id. A report may be another's.".to_owned());
     }
@@ -135,9 +157,9 @@ fn text_of(
     lines.extend(similar_lines(facts));
 
     lines.push("\nCOMPLIANCE AT THE LAST REPORT".to_owned());
-    lines.push(field("Rule", "all fixed volumes are encrypted; no exemption applies"));
-    lines.push(field("Last report", date(device.last_report())));
-    lines.push(field("Status", facts.last_verdict.verdict.summary()));
+    lines.push(format_field("Rule", "all fixed volumes are encrypted; no exemption applies"));
+    lines.push(format_field("Last report", format_date(device.last_report())));
+    lines.push(format_field("Status", facts.last_verdict.verdict.summary()));
 
     lines.push("\nVOLUMES, AS THE DEVICE LAST REPORTED THEM".to_owned());
     lines.extend(device.volumes.iter().flat_map(|volume| volume_lines(facts, volume)));
@@ -170,13 +192,13 @@ fn similar_lines(facts: &DeviceEvidence) -> Vec<String> {
         "  statement does not cover their state. Obtain the evidence about them too.".to_owned(),
     ];
     for SimilarRecord { device, shared } in &facts.similar {
-        let shared = shared.iter().map(|kind| kind.phrase());
+        let phrases: Vec<_> = shared.iter().map(|kind| kind.phrase()).collect();
         lines.push(format!("  Device {}", device.id));
         let fields = [
-            field("Host name", &device.host_name),
-            field("In common", shared.collect::<Vec<_>>().join(", ")),
-            field("First seen", date(device.first_seen)),
-            field("Last contact", date(device.last_contact)),
+            format_field("Host name", &device.host_name),
+            format_field("In common", phrases.join(", ")),
+            format_field("First seen", format_date(device.first_seen)),
+            format_field("Last contact", format_date(device.last_contact)),
         ];
         lines.extend(fields.map(|field| format!("  {field}")));
     }
@@ -190,67 +212,80 @@ fn similar_lines(facts: &DeviceEvidence) -> Vec<String> {
 fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
     let mut lines =
         vec![format!("  Volume {} ({})", volume.id, holdfast_report::kind(volume.kind))];
-    let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
+    let mut add_field =
+        |label: &str, value: String| lines.push(format!("  {}", format_field(label, value)));
 
-    if let Some((reported, at)) = &volume.compliance {
+    if let Some((reported, reported_at)) = &volume.compliance {
         let mut methods: Vec<_> = reported.unlocks.iter().map(|method| method.phrase()).collect();
-        // The agent does not report Holdfast's own bindings as a method.
+        // Add network unlock here, because the agent does not report Holdfast's own bindings as an
+        // unlock method.
         if facts.network_unlock.as_ref().is_some_and(|unlock| unlock.is_bound(volume.id)) {
             methods.push("network unlock (see below)");
         }
 
         let absent = if volume.gone { " (missing from the device's last report)" } else { "" };
-        add("Reported", format!("{}{absent}", date(*at)));
-        add("Mounted at", reported.mount_point.to_string());
-        add("Encryption", holdfast_report::encryption(reported.encryption).to_owned());
-        add("Protection", if reported.protection_on { "on" } else { "OFF" }.to_owned());
-        add("Cipher", holdfast_report::cipher(reported).to_owned());
-        add("Unlocked by", methods.join(", "));
+        add_field("Reported", format!("{}{absent}", format_date(*reported_at)));
+        add_field("Mounted at", reported.mount_point.to_string());
+        add_field("Encryption", holdfast_report::encryption(reported.encryption).to_owned());
+        add_field("Protection", if reported.protection_on { "on" } else { "OFF" }.to_owned());
+        add_field("Cipher", holdfast_report::cipher(reported).to_owned());
+        add_field("Unlocked by", methods.join(", "));
 
         if let Some(verdict) = facts.last_verdict.volumes.get(&volume.id) {
-            add("Status", verdict.summary());
+            add_field("Status", verdict.summary());
         }
 
-        let names = reported.findings.iter().map(|finding| finding.name.as_str());
-        for name in names.filter(|name| !name.is_empty()) {
-            let policy = match facts.accepted.contains(name) {
-                true => "accepted by the policy for the device's present groups",
-                false => "not accepted at the time of the last report",
+        for finding in &reported.findings {
+            let name = finding.name.as_str();
+            if name.is_empty() {
+                continue;
+            }
+            let policy = if facts.accepted.contains(name) {
+                "accepted by the policy for the device's present groups"
+            } else {
+                "not accepted at the time of the last report"
             };
-            add("Not examined", format!("{name} ({policy})"));
+            add_field("Not examined", format!("{name} ({policy})"));
         }
         for finding in volume.present_findings().iter().filter(|finding| finding.is_dismissed) {
-            add("Dismissed", ReasonCodes::from_iter([finding.code]).to_string());
+            add_field("Dismissed", ReasonCodes::from_iter([finding.code]).to_string());
         }
 
         if volume.gone && !volume.is_remembered && volume.has_lasting_finding() {
-            add("Not counted", "it had a finding, and was dismissed or replaced".to_owned());
+            add_field("Not counted", "it had a finding, and was dismissed or replaced".to_owned());
         }
         if let Some(other) = volume.moved_to {
-            add("Later claimed by", format!("device {other}"));
+            add_field("Later claimed by", format!("device {other}"));
         }
         if let Some(failure) = &reported.failure {
-            add("Agent's finding", failure.to_string());
+            add_field("Agent's finding", failure.to_string());
         }
     } else {
-        add("Encryption", "no report is recorded".to_owned());
+        add_field("Encryption", "no report is recorded".to_owned());
     }
 
     match facts.newest_keys.get(&volume.id) {
         Some(key) => {
             let name = key_name(KeyRef { protector: key.protector, version: key.version });
-            add("Recovery key", format!("{name}, escrowed {}", date(key.escrowed_at)));
-            let since = key.status.verified_at().map(|at| format!(" on {}", date(at)));
+            add_field("Recovery key", format!("{name}, escrowed {}", format_date(key.escrowed_at)));
+            let since = key.status.verified_at().map(|time| format!(" on {}", format_date(time)));
             let status = key.status.as_str().replace('-', " ");
-            add("Key status", status + &since.unwrap_or_default());
+            add_field("Key status", status + &since.unwrap_or_default());
         }
-        None => add("Recovery key", "none is stored".to_owned()),
+        None => add_field("Recovery key", "none is stored".to_owned()),
     }
 
-    let listed = volume.compliance.iter().flat_map(|(reported, _)| &reported.recovery_keys);
-    for id in listed.filter(|id| volume.key.is_none_or(|newest| newest.protector != **id)) {
-        let stored = facts.listed_keys.get(id).map(|key| key_name(*key));
-        add("Also unlocks it", stored.unwrap_or_else(|| format!("{id} (NOT escrowed)")));
+    if let Some((reported, _)) = &volume.compliance {
+        for id in &reported.recovery_keys {
+            if volume.key.is_some_and(|newest| newest.protector == *id) {
+                continue;
+            }
+            let name = match facts.listed_keys.get(id) {
+                Some(key) => key_name(*key),
+                None => format!("{id} (NOT escrowed)"),
+            };
+            add_field("Also unlocks it", name);
+        }
     }
 
     lines
@@ -271,8 +306,12 @@ fn unlock_lines(unlock: &UnlockOverview) -> Vec<String> {
     ];
 
     lines.extend(unlock.notes().iter().map(|note| format!("  {note}")));
-    let answers = unlock.linked.iter().filter_map(|(id, linked)| Some((id, linked.last_answer()?)));
-    if let Some((id, last)) = answers.max_by_key(|(_, answer)| answer.audit_sequence) {
+    let last_answer = unlock
+        .linked
+        .iter()
+        .filter_map(|(id, linked)| Some((id, linked.last_answer()?)))
+        .max_by_key(|(_, answer)| answer.audit_sequence);
+    if let Some((id, last)) = last_answer {
         lines.push(format!("  Their last answer was for device {id}: {}", answer_text(last)));
     }
 
@@ -286,32 +325,36 @@ fn binding_lines(listed: &ListedBinding) -> Vec<String> {
     let binding = &listed.binding;
     let fields = [
         ("Volume", Some(binding.key.volume.to_string())),
-        ("Created", Some(date(binding.created_at))),
+        ("Created", Some(format_date(binding.created_at))),
         ("Last reported", Some(binding.status.phrase().to_owned())),
         ("Agent's finding", Some(binding.cause.to_string()).filter(|cause| !cause.is_empty())),
         ("Refused because", listed.refusal_text().map(str::to_owned)),
-        ("Expiry", binding.expires_at.map(date)),
-        ("Revoked", Some(binding.revoked_at.map_or_else(|| "no".to_owned(), date))),
+        ("Expiry", binding.expires_at.map(format_date)),
+        ("Revoked", Some(binding.revoked_at.map_or_else(|| "no".to_owned(), format_date))),
         (
             "Last answer",
             Some(binding.last_answer().map_or_else(|| "not recorded".to_owned(), answer_text)),
         ),
     ];
 
-    let fields = fields.into_iter().filter_map(|(label, value)| Some(field(label, value?)));
-    let heading = format!("Binding {}", binding.key.id);
-    std::iter::once(heading).chain(fields).map(|line| format!("  {line}")).collect()
+    let mut lines = vec![format!("  Binding {}", binding.key.id)];
+    for (label, value) in fields {
+        if let Some(value) = value {
+            lines.push(format!("  {}", format_field(label, value)));
+        }
+    }
+    lines
 }
 
 fn answer_text(answer: &AuditedRequest) -> String {
-    let to = answer.address.map(|address| format!(" to {address}")).unwrap_or_default();
-    format!("{}{to}, audit record {}", date(answer.at), answer.audit_sequence)
+    let recipient = answer.address.map(|address| format!(" to {address}")).unwrap_or_default();
+    format!("{}{recipient}, audit record {}", format_date(answer.at), answer.audit_sequence)
 }
 
 fn disclosure_lines(facts: &DeviceEvidence) -> Vec<String> {
     let total = facts.disclosures.len();
     let max_listed = limits::MAX_EVIDENCE_DISCLOSURES;
-    let mut lines = vec![field("Audit records", total)];
+    let mut lines = vec![format_field("Audit records", total)];
     if total == 0 && facts.disclosed_without_record.is_empty() {
         lines.push(
             "  No disclosure of its stored keys is recorded in the covered periods.".to_owned(),
@@ -321,8 +364,9 @@ fn disclosure_lines(facts: &DeviceEvidence) -> Vec<String> {
         lines.push(format!("  Only the newest {max_listed} are listed. The audit log has all."));
     }
 
-    let listed = facts.disclosures.values().skip(total.saturating_sub(max_listed));
-    lines.extend(listed.flat_map(|record| record_lines(facts, record)));
+    for record in facts.disclosures.values().skip(total.saturating_sub(max_listed)) {
+        lines.extend(record_lines(facts, record));
+    }
 
     let unrecorded = &facts.disclosed_without_record;
     if !unrecorded.is_empty() {
@@ -349,39 +393,43 @@ fn disclosure_lines(facts: &DeviceEvidence) -> Vec<String> {
 fn record_lines(facts: &DeviceEvidence, record: &AuditRecord) -> Vec<String> {
     let retry = if record.outcome == AuditOutcome::Repeated { ", a retry" } else { "" };
     let mut lines =
-        vec![format!("  {}, audit record {}{retry}", date(record.time), record.sequence)];
-    let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
+        vec![format!("  {}, audit record {}{retry}", format_date(record.time), record.sequence)];
+    let mut add_field =
+        |label: &str, value: String| lines.push(format!("  {}", format_field(label, value)));
 
     let key = record.protector.map(|protector| KeyRef { protector, version: record.version });
-    add("Recovery key", key.map(key_name).unwrap_or_default());
+    add_field("Recovery key", key.map(key_name).unwrap_or_default());
     if let Some(other) = record.device.filter(|id| *id != facts.device.id) {
-        add("Stored under", format!("device {other} ({})", record.host_name));
+        add_field("Stored under", format!("device {other} ({})", record.host_name));
     }
     if key.is_some_and(|key| facts.ended_claims.contains(&key)) {
-        add("Claim", "an administrator has declared that this device lacks the key".to_owned());
+        add_field(
+            "Claim",
+            "an administrator has declared that this device lacks the key".to_owned(),
+        );
     }
 
     let actor = record.actor.as_ref().map_or_else(|| "(erased)".to_owned(), ToString::to_string);
-    add("Disclosed to", format!("{actor} ({})", record.caller_kind.as_str()));
+    add_field("Disclosed to", format!("{actor} ({})", record.caller_kind.as_str()));
     if !record.actor_name.is_empty() {
-        add("Name", record.actor_name.to_string());
+        add_field("Name", record.actor_name.to_string());
     }
 
     let reason = record.reason.as_ref().map(|reason| wording::reason(reason.code(), reason.text()));
-    add("Reason", reason.unwrap_or_default());
+    add_field("Reason", reason.unwrap_or_default());
     if record.subject.is_erased() {
-        add("For user", "(erased, with the ticket, the remarks and the approver)".to_owned());
+        add_field("For user", "(erased, with the ticket, the remarks and the approver)".to_owned());
     } else {
         let user = record.user.as_ref().map(|user| format!("{}\\{}", user.domain(), user.name()));
-        add("For user", user.unwrap_or_default().trim_start_matches('\\').to_owned());
-        add("Ticket", record.ticket.to_string());
+        add_field("For user", user.unwrap_or_default().trim_start_matches('\\').to_owned());
+        add_field("Ticket", record.ticket.to_string());
     }
 
-    add("Details", record.details.to_string());
+    add_field("Details", record.details.to_string());
     lines
 }
 
-fn field(label: &str, value: impl ToString) -> String {
+fn format_field(label: &str, value: impl ToString) -> String {
     let value = value.to_string();
     format!("  {:18}{}", format!("{label}:"), if value.is_empty() { "-" } else { &value })
 }
@@ -397,10 +445,13 @@ fn key_name(key: KeyRef) -> String {
 }
 
 /// Formats a time in UTC. The zero time means that the event is not recorded.
-fn date(time: Timestamp) -> String {
+fn format_date(time: Timestamp) -> String {
+    if time == Timestamp::default() {
+        return "not recorded".to_owned();
+    }
+
     let second = i64::try_from(time.as_millis() / 1000).ok();
     match second.and_then(|second| jiff::Timestamp::from_second(second).ok()) {
-        _ if time == Timestamp::default() => "not recorded".to_owned(),
         Some(time) => time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string(),
         None => format!("{} ms after 1970", time.as_millis()),
     }

@@ -26,15 +26,29 @@ pub struct ListedExemption {
 
 impl ListedExemption {
     fn of(view: &impl Store, exemption: ExemptionRecord) -> Result<Self, StoreError> {
-        let device = exemption.device.map(|id| query::device(view, id)).transpose()?.flatten();
+        let device = match exemption.device {
+            Some(id) => query::device(view, id)?,
+            None => None,
+        };
         let (host_name, volumes) =
             device.map(|device| (device.host_name, device.volumes)).unwrap_or_default();
 
-        let volume =
-            volumes.into_iter().find(|volume| Some(volume.id) == exemption.subject.volume());
-        let mount_point = volume.and_then(|volume| Some(volume.compliance?.0.mount_point));
-        Ok(Self { exemption, host_name, mount_point: mount_point.unwrap_or_default() })
+        let mount_point = volumes
+            .into_iter()
+            .find(|volume| Some(volume.id) == exemption.subject.volume())
+            .and_then(|volume| volume.compliance)
+            .map(|(report, _)| report.mount_point)
+            .unwrap_or_default();
+        Ok(Self { exemption, host_name, mount_point })
     }
+}
+
+/// The exemptions that a listing has selected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExemptionList {
+    pub exemptions: Vec<ListedExemption>,
+    /// The sequence number of the newest audit record before the exemptions were read.
+    pub sequence: u64,
 }
 
 impl Context {
@@ -43,17 +57,16 @@ impl Context {
         Ok(limits::MAX_EXEMPTIONS.saturating_sub(self.state_meta()?.exemptions))
     }
 
-    /// Lists exemptions in the order of [`query::exemptions`], with the sequence number of the
-    /// newest audit record before they were read. A caller whose scope is limited to groups sees
-    /// only those requested on a device in that scope.
+    /// Lists exemptions in the order of [`query::exemptions`]. A caller whose scope is limited to
+    /// groups sees only those requested on a device in that scope.
     pub async fn exemptions(
         &self,
         permit: &Permit,
         filter: ExemptionFilter,
         after: Option<(Option<DeviceId>, ExemptionSubject)>,
         limit: usize,
-    ) -> Result<(Vec<ListedExemption>, u64), ServiceError> {
-        self.read_permitted(permit, false).await?;
+    ) -> Result<ExemptionList, ServiceError> {
+        self.read_barrier_permitted(permit).await?;
         let scope = self.scope(permit)?;
 
         let now = self.cluster_time();
@@ -64,9 +77,9 @@ impl Context {
 
         self.scan(move |view| {
             let domains = query::user_domains(view)?;
-            let mut listed = Vec::new();
+            let mut exemptions = Vec::new();
             for exemption in query::exemptions(view, after.as_ref(), max_scanned)? {
-                let is_selected = listed.len() < limit
+                let is_selected = exemptions.len() < limit
                     && (!filter.waiting || exemption.is_waiting(now))
                     && filter.user.as_ref().is_none_or(|user| exemption.is_for(user, &domains))
                     && filter.device.is_none_or(|id| {
@@ -80,11 +93,11 @@ impl Context {
                     Some(_) | None => is_selected && !scope.is_limited(),
                 };
                 if is_listed {
-                    listed.push(ListedExemption::of(view, exemption)?);
+                    exemptions.push(ListedExemption::of(view, exemption)?);
                 }
             }
 
-            Ok((listed, sequence))
+            Ok(ExemptionList { exemptions, sequence })
         })
         .await
     }

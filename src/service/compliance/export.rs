@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::{AuditCode, AuditDetails, ClusterId, Detail, Right, Timestamp};
-use holdfast_replication::storage::state_store::{FrozenState, StateStore};
+use holdfast_replication::storage::state_store::{FrozenState, StateStore, TableRange};
 use holdfast_report::{ExportLine, Exporter};
 use holdfast_state::{CommandBody, StoreError, Table, query};
 use tokio::sync::OwnedSemaphorePermit;
@@ -42,8 +42,9 @@ impl Export {
         let read = context.read_permitted(permit, stale).await?;
         context.check_unlimited(permit)?;
 
-        let slot = Arc::clone(&context.exports).try_acquire_owned();
-        let slot = slot.map_err(|_| ServiceError::TooManyExports)?;
+        let slot = Arc::clone(&context.exports)
+            .try_acquire_owned()
+            .map_err(|_| ServiceError::TooManyExports)?;
 
         let roles = context.roles(permit.caller())?;
         let with_audit = Right::ReadAudit.roles().iter().any(|role| roles.contains(role));
@@ -55,8 +56,10 @@ impl Export {
 
         let now = context.now();
         let cluster = context.cluster();
-        let begun = context.scan(move |view| begin(view, now, cluster, read.age));
-        let ExportStart { mut ranges, exporter, leading_lines } = begun.await?;
+        let ExportStart { mut ranges, exporter, leading_lines } =
+            context.scan(move |view| begin(view, now, cluster, read.age)).await?;
+
+        // The second range is the audit log. Drop it if the caller may not read it.
         ranges.truncate(if with_audit { 2 } else { 1 });
 
         Ok(Self { context, rest: ranges, exporter: Arc::new(exporter), _slot: slot, leading_lines })
@@ -77,21 +80,26 @@ impl Export {
 
         let mut rest = self.rest.remove(0);
         let exporter = Arc::clone(&self.exporter);
-        let read = self.context.scan(move |view| {
-            let mut lines = Vec::new();
-            let mut records_read = 0;
-            for record in rest.by_ref().take(RECORDS_PER_BATCH) {
-                records_read += 1;
-                let (table, (key, value)) = record?;
-                if let Some(record) = query::exported(table, &key, &value)? {
-                    lines.extend(exporter.lines(view, &record)?);
+        let (lines, rest) = self
+            .context
+            .scan(move |view| {
+                let mut lines = Vec::new();
+                let mut records_read = 0;
+                for record in rest.by_ref().take(RECORDS_PER_BATCH) {
+                    records_read += 1;
+                    let (table, (key, value)) = record?;
+                    if let Some(record) = query::decode_for_export(table, &key, &value)? {
+                        lines.extend(exporter.lines(view, &record)?);
+                    }
                 }
-            }
-            Ok((lines, (records_read == RECORDS_PER_BATCH).then_some(rest)))
-        });
+                let may_have_more = records_read == RECORDS_PER_BATCH;
+                Ok((lines, may_have_more.then_some(rest)))
+            })
+            .await?;
 
-        let (lines, rest) = read.await?;
-        self.rest.splice(0..0, rest);
+        if let Some(rest) = rest {
+            self.rest.insert(0, rest);
+        }
         Ok(Some(lines))
     }
 }
@@ -115,16 +123,16 @@ fn begin(
     age: std::time::Duration,
 ) -> Result<ExportStart, StoreError> {
     let [records, audit, rules] = view.freeze_ranges([
-        (Table::Meta, Some(Table::Keys)),
-        (Table::Audit, Some(Table::Audit)),
-        (Table::DeviceGroups, None),
+        TableRange { first: Table::Meta, last: Some(Table::Keys) },
+        TableRange { first: Table::Audit, last: Some(Table::Audit) },
+        TableRange { first: Table::DeviceGroups, last: None },
     ])?;
 
     let mut exporter = Exporter::new(now, query::user_domains(view)?);
     let mut lines = Vec::new();
     for record in rules {
         let (table, (key, value)) = record?;
-        if let Some(record) = query::exported(table, &key, &value)? {
+        if let Some(record) = query::decode_for_export(table, &key, &value)? {
             lines.extend(exporter.load(record));
         }
     }

@@ -26,8 +26,9 @@ const DEVICES_PER_BATCH: usize = 1000;
 /// How long a report waits for another task that is updating the in-memory device table.
 const UPDATE_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Number of changed records in one update of the device table from which a bulk import is assumed.
-/// The table's names are then sorted only when the import has ended or a report is requested.
+/// An update of the device table with at least this many changed records is treated as a bulk
+/// import. The table's names are then sorted only when the import has ended or a report is
+/// requested.
 const BULK_CHANGE_THRESHOLD: usize = 1000;
 
 /// Interval between two searches of all devices for those to retire, in milliseconds.
@@ -42,11 +43,19 @@ pub struct ReportService {
     /// Lock held while the in-memory device table is updated, because changes must be applied in
     /// order.
     update_lock: Mutex<()>,
-    /// The day, counted from the Unix epoch, before which no daily device total remains to be
-    /// recorded; `None` until the first check.
-    counted: Mutex<Option<u32>>,
-    /// The period in days and the time of the last search that left no device to retire.
-    last_retirement_search: Mutex<Option<(u32, Timestamp)>>,
+    /// All daily device totals before this day need no more recording. The day is counted from the
+    /// Unix epoch; `None` until the first check.
+    counted_until: Mutex<Option<u32>>,
+    /// The last search that left no device to retire.
+    last_retirement_search: Mutex<Option<RetirementSearch>>,
+}
+
+/// A search of all devices for those to retire.
+#[derive(Clone, Copy)]
+struct RetirementSearch {
+    /// The period of silence that was searched for, in days.
+    days: u32,
+    time: Timestamp,
 }
 
 /// The metadata of a report: the freshness of its data, the policy version and the generation time.
@@ -95,7 +104,7 @@ impl ReportService {
             context,
             fleet: RwLock::default(),
             update_lock: Mutex::default(),
-            counted: Mutex::default(),
+            counted_until: Mutex::default(),
             last_retirement_search: Mutex::default(),
         }
     }
@@ -105,9 +114,10 @@ impl ReportService {
     /// # Errors
     /// Returns [`ServiceError::ReportsNotReady`] until then.
     pub fn check_ready(&self) -> Result<(), ServiceError> {
-        // A locked table is being updated, and a health check must not wait for that.
-        let ready = self.fleet.try_read().is_none_or(|fleet| fleet.is_some());
-        if ready { Ok(()) } else { Err(ServiceError::ReportsNotReady) }
+        // Treat a locked table as ready. It is being updated, and a health check must not wait for
+        // the update.
+        let is_ready = self.fleet.try_read().is_none_or(|fleet| fleet.is_some());
+        if is_ready { Ok(()) } else { Err(ServiceError::ReportsNotReady) }
     }
 
     /// Loads the in-memory device table if necessary and updates it, so that reports have little
@@ -119,11 +129,13 @@ impl ReportService {
             .scan(move |view| {
                 let _guard = service.update_lock.lock();
                 view.subscribe_to_changes();
-                if service.apply_changes(view, now, BULK_CHANGE_THRESHOLD)? {
+                let is_loaded = service.apply_changes(view, now, BULK_CHANGE_THRESHOLD)?;
+                if is_loaded {
                     return Ok(());
                 }
 
-                // Changes from this point on are tracked.
+                // The subscription above already tracks changes, so none is missed while the table
+                // is loaded.
                 let fleet = Fleet::read(view, now)?;
                 *service.fleet.write() = Some(fleet);
                 Ok(())
@@ -140,39 +152,46 @@ impl ReportService {
         let today = u32::try_from(now.as_millis() / DAY_MS).unwrap_or(u32::MAX);
         let day = today.saturating_sub(1);
         let consensus = self.context.consensus();
-        if *self.counted.lock().get_or_insert(today) == today {
+        let counted_until = *self.counted_until.lock().get_or_insert(today);
+        if counted_until == today {
             return Ok(());
         }
 
-        // A total with a wrong date would displace the oldest totals.
+        // Record nothing while the clock is ahead, because a total with a future date would
+        // displace the oldest stored totals.
         if matches!(consensus.current_meta().clock_status(), holdfast_state::ClockStatus::Ahead(_))
         {
             return Ok(());
         }
 
         if !query::totals(consensus.state_store(), day)?.is_empty() {
-            *self.counted.lock() = Some(today);
+            *self.counted_until.lock() = Some(today);
             return Ok(());
         }
 
-        // A total that is proposed before the bootstrap would be rejected, and audited each time.
+        // Only the leader proposes, and only after the bootstrap. An earlier proposal would be
+        // rejected, and every rejection is audited.
         if !consensus.is_leader() || self.context.state_meta()?.cluster.is_none() {
             return Ok(());
         }
 
         let index = self.context.state_meta()?.position.map_or(0, |position| position.index);
         let service = Arc::clone(self);
-        let counted = self.context.scan(move |_| {
-            Ok(service.fleet.read().as_ref().map(|fleet| {
+        let total = self
+            .context
+            .scan(move |_| {
+                let fleet = service.fleet.read();
+                let Some(fleet) = &*fleet else { return Ok(None) };
                 let counts = fleet.counts(&DeviceScope::ALL).active.to_vec();
-                DayTotal { day, counts, policy_version: fleet.policy_version(), index }
-            }))
-        });
-        let Some(total) = counted.await? else { return Ok(()) };
+                Ok(Some(DayTotal { day, counts, policy_version: fleet.policy_version(), index }))
+            })
+            .await?;
+        let Some(total) = total else { return Ok(()) };
 
         let proposer = self.context.node_proposer();
         let body = CommandBody::NoteTotal(total);
-        self.context.propose_as(proposer, new_request_id(), body).await.map(drop)
+        self.context.propose_as(proposer, new_request_id(), body).await?;
+        Ok(())
     }
 
     /// Returns imported devices that are known only by host name, each paired with a reporting
@@ -186,24 +205,31 @@ impl ReportService {
         after: Option<DeviceId>,
         limit: usize,
     ) -> Result<Vec<HostNameMatch>, ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         self.context.check_unlimited(permit)?;
 
         let service = Arc::clone(self);
         let now = self.context.cluster_time();
-        let scanned = self.context.scan(move |view| {
-            let ready = service.catch_up(view, now)?;
-            let fleet = service.fleet.read();
-            let Some(fleet) = fleet.as_ref().filter(|_| ready) else { return Ok(None) };
+        self.context
+            .scan(move |view| {
+                let is_ready = service.catch_up(view, now)?;
+                if !is_ready {
+                    return Ok(None);
+                }
 
-            let mut matches = fleet.host_name_matches(after, limit);
-            for pair in &mut matches {
-                pair.is_ambiguous |= !query::reports_import(view, pair.device, pair.imported)?;
-            }
-            Ok(Some(matches))
-        });
+                let fleet = service.fleet.read();
+                let Some(fleet) = &*fleet else { return Ok(None) };
 
-        scanned.await?.ok_or(ServiceError::ReportsNotReady)
+                let mut matches = fleet.host_name_matches(after, limit);
+                for pair in &mut matches {
+                    if !query::reports_import(view, pair.device, pair.imported)? {
+                        pair.is_ambiguous = true;
+                    }
+                }
+                Ok(Some(matches))
+            })
+            .await?
+            .ok_or(ServiceError::ReportsNotReady)
     }
 
     /// Returns the groups in the caller's scope.
@@ -214,17 +240,25 @@ impl ReportService {
         self: &Arc<Self>,
         permit: &Permit,
     ) -> Result<BTreeMap<GroupName, GroupSummary>, ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         let scope = self.context.scope(permit)?;
 
         let service = Arc::clone(self);
         let now = self.context.cluster_time();
-        let groups = self.context.scan(move |view| {
-            let ready = service.catch_up(view, now)?;
-            let fleet = service.fleet.read();
-            fleet.as_ref().filter(|_| ready).map(|fleet| fleet.groups(view, &scope)).transpose()
-        });
-        groups.await?.ok_or(ServiceError::ReportsNotReady)
+        self.context
+            .scan(move |view| {
+                let is_ready = service.catch_up(view, now)?;
+                if !is_ready {
+                    return Ok(None);
+                }
+
+                let fleet = service.fleet.read();
+                let Some(fleet) = &*fleet else { return Ok(None) };
+                let groups = fleet.groups(view, &scope)?;
+                Ok(Some(groups))
+            })
+            .await?
+            .ok_or(ServiceError::ReportsNotReady)
     }
 
     /// Deletes a group.
@@ -237,7 +271,8 @@ impl ReportService {
         request_id: RequestId,
         group: GroupName,
     ) -> Result<Changed, ServiceError> {
-        if self.groups(permit).await?.get(&group).is_some_and(GroupSummary::is_in_use) {
+        let groups = self.groups(permit).await?;
+        if groups.get(&group).is_some_and(GroupSummary::is_in_use) {
             return Err(ServiceError::GroupInUse);
         }
         self.context.change(permit, request_id, CommandBody::DeleteGroup(group)).await
@@ -254,23 +289,33 @@ impl ReportService {
     ) -> Result<(), ServiceError> {
         let consensus = self.context.consensus();
         let days = query::setting_days(consensus.state_store(), "device.retire_after_days")?;
-        let Some(days) = days.filter(|_| consensus.is_leader()) else { return Ok(()) };
+        let Some(days) = days else { return Ok(()) };
+        if !consensus.is_leader() {
+            return Ok(());
+        }
 
         let now = consensus.current_meta().verified_days(now, days);
-        let is_recent = |(searched_days, at): (u32, Timestamp)| {
-            searched_days == days
-                && now.as_millis().abs_diff(at.as_millis()) < RETIREMENT_SEARCH_INTERVAL_MS
-        };
-        if self.last_retirement_search.lock().is_some_and(is_recent) {
+        let last_search = *self.last_retirement_search.lock();
+        if let Some(search) = last_search
+            && search.days == days
+            && now.as_millis().abs_diff(search.time.as_millis()) < RETIREMENT_SEARCH_INTERVAL_MS
+        {
             return Ok(());
         }
 
         let service = Arc::clone(self);
         let limit = limits::MAX_RETIREMENTS_PER_STEP;
-        let silent = self.context.scan(move |_| {
-            Ok(service.fleet.read().as_ref().map(|fleet| fleet.silent_devices(days, now, limit)))
-        });
-        let Some(devices) = silent.await? else { return Ok(()) };
+        let devices = self
+            .context
+            .scan(move |_| {
+                Ok(service
+                    .fleet
+                    .read()
+                    .as_ref()
+                    .map(|fleet| fleet.silent_devices(days, now, limit)))
+            })
+            .await?;
+        let Some(devices) = devices else { return Ok(()) };
 
         let is_last_step = devices.len() < limit;
         if !devices.is_empty() {
@@ -278,7 +323,7 @@ impl ReportService {
             self.context.propose_as(self.context.node_proposer(), new_request_id(), body).await?;
         }
         if is_last_step {
-            *self.last_retirement_search.lock() = Some((days, now));
+            *self.last_retirement_search.lock() = Some(RetirementSearch { days, time: now });
         }
         Ok(())
     }
@@ -307,21 +352,17 @@ impl ReportService {
             *fleet = None;
         }
 
-        match &mut *fleet {
-            Some(fleet) => {
-                fleet.apply_changes(view, &changes.records, now)?;
-                if changes.records.len() < burst {
-                    fleet.update_name_order();
-                }
-
-                let epochs = query::keyring(view)?.map(|keyring| keyring.epochs);
-                let epoch = epochs.and_then(|epochs| epochs.last().map(|newest| newest.epoch));
-                let unopened = self.context.undecryptable_keys.lock().clone();
-                fleet.set_key_health(KeyHealthInputs { epoch, unopened });
-                Ok(true)
-            }
-            None => Ok(false),
+        let Some(fleet) = &mut *fleet else { return Ok(false) };
+        fleet.apply_changes(view, &changes.records, now)?;
+        if changes.records.len() < burst {
+            fleet.update_name_order();
         }
+
+        let epoch = query::keyring(view)?
+            .and_then(|keyring| keyring.epochs.last().map(|newest| newest.epoch));
+        let unopened = self.context.undecryptable_keys.lock().clone();
+        fleet.set_key_health(KeyHealthInputs { epoch, unopened });
+        Ok(true)
     }
 
     /// Starts a report on the devices in the caller's scope.
@@ -344,62 +385,75 @@ impl ReportService {
 
         let service = Arc::clone(self);
         let time = self.context.cluster_time();
-        let within = scope.clone();
+        let task_scope = scope.clone();
         let order = selection.order;
         let draft = selection.draft.clone();
-        let begun = self.context.scan(move |view| {
-            if !service.catch_up(view, time)? {
-                return Ok(None);
-            }
-
-            let fleet = service.fleet.read();
-            let Some(fleet) = &*fleet else { return Ok(None) };
-            let mut begun =
-                ReportSetup { policy_version: fleet.policy_version(), ..ReportSetup::default() };
-            begun.filter_values =
-                selection.with_filter_values.then(|| fleet.filter_values(&within));
-
-            if report == Report::OverTime {
-                let totals = query::totals(view, 0)?;
-                begun.summary = Some(totals.iter().map(day_line).collect());
-                begun.figures.trend = trend(&totals);
-            } else if report.is_per_device() {
-                let limit = selection.limit;
-                let and_one = Selection { limit: limit.saturating_add(1), ..selection };
-                let selected = fleet.select(report, &and_one, &within, view, time)?;
-                begun.total = selected.total;
-                begun.is_upper_bound = selected.is_upper_bound;
-                begun.devices = selected.devices;
-                begun.replacements = selected.replacements;
-
-                if begun.devices.len() > limit {
-                    begun.devices.truncate(limit);
-                    begun.next = begun.devices.last().and_then(|last| fleet.mark(*last));
+        let setup = self
+            .context
+            .scan(move |view| {
+                let is_ready = service.catch_up(view, time)?;
+                if !is_ready {
+                    return Ok(None);
                 }
-            } else {
-                let counts =
-                    fleet.counts_of(&selection.filter, selection.draft.as_ref(), &within, time);
-                begun.summary = Some(vec![summary_line(counts)]);
-                begun.figures.counts = Some(counts);
-            }
-            Ok(Some(begun))
-        });
-        let begun = begun.await?.ok_or(ServiceError::ReportsNotReady)?;
 
-        let ReportSetup { policy_version, total, is_upper_bound, .. } = begun;
+                let fleet = service.fleet.read();
+                let Some(fleet) = &*fleet else { return Ok(None) };
+                let mut setup = ReportSetup {
+                    policy_version: fleet.policy_version(),
+                    ..ReportSetup::default()
+                };
+                if selection.with_filter_values {
+                    setup.filter_values = Some(fleet.filter_values(&task_scope));
+                }
+
+                if report == Report::OverTime {
+                    let totals = query::totals(view, 0)?;
+                    setup.summary = Some(totals.iter().map(day_line).collect());
+                    setup.figures.trend = trend(&totals);
+                } else if report.is_per_device() {
+                    let limit = selection.limit;
+
+                    // Select one device more than the limit, to learn whether there is a next page.
+                    let lookahead = Selection { limit: limit.saturating_add(1), ..selection };
+                    let matches = fleet.select(report, &lookahead, &task_scope, view, time)?;
+                    setup.total = matches.total;
+                    setup.is_upper_bound = matches.is_upper_bound;
+                    setup.devices = matches.devices;
+                    setup.replacements = matches.replacements;
+
+                    if setup.devices.len() > limit {
+                        setup.devices.truncate(limit);
+                        setup.next = setup.devices.last().and_then(|last| fleet.mark(*last));
+                    }
+                } else {
+                    let counts = fleet.counts_of(
+                        &selection.filter,
+                        selection.draft.as_ref(),
+                        &task_scope,
+                        time,
+                    );
+                    setup.summary = Some(vec![summary_line(counts)]);
+                    setup.figures.counts = Some(counts);
+                }
+                Ok(Some(setup))
+            })
+            .await?
+            .ok_or(ServiceError::ReportsNotReady)?;
+
+        let ReportSetup { policy_version, total, is_upper_bound, .. } = setup;
         Ok(ReportStream {
             service: Arc::clone(self),
             report,
-            summary: begun.summary,
-            devices: begun.devices,
+            summary: setup.summary,
+            devices: setup.devices,
             done: 0,
             scope,
-            next: begun.next.map(|mark| (order, mark)),
+            next: setup.next.map(|mark| (order, mark)),
             heading: ReportHeader { read, policy_version, time, total, is_upper_bound },
-            figures: begun.figures,
-            filter_values: begun.filter_values,
+            figures: setup.figures,
+            filter_values: setup.filter_values,
             draft,
-            replacements: begun.replacements.map(Arc::new),
+            replacements: setup.replacements.map(Arc::new),
         })
     }
 }
@@ -429,7 +483,9 @@ impl ReportStream {
     pub async fn next_lines<L: LineSink>(&mut self) -> Result<Option<L>, ServiceError> {
         let mut lines = L::default();
         if let Some(summary) = self.summary.take() {
-            summary.into_iter().for_each(|line| lines.line(line));
+            for line in summary {
+                lines.line(line);
+            }
             return Ok(Some(lines));
         }
 
@@ -453,7 +509,9 @@ impl ReportStream {
         let report = self.report;
         let now = self.heading.time;
         self.next_batch(move |fleet, device, scope, view, ids: &mut Vec<DeviceId>| {
-            ids.extend(fleet.has_line(report, device, scope, view, now)?.then_some(device));
+            if fleet.has_line(report, device, scope, view, now)? {
+                ids.push(device);
+            }
             Ok(())
         })
         .await
@@ -476,17 +534,22 @@ impl ReportStream {
 
         let service = Arc::clone(&self.service);
         let scope = self.scope.clone();
-        let output = self.service.context.scan(move |view| {
-            let fleet = service.fleet.read();
-            let Some(fleet) = &*fleet else { return Ok(None) };
+        let output = self
+            .service
+            .context
+            .scan(move |view| {
+                let fleet = service.fleet.read();
+                let Some(fleet) = &*fleet else { return Ok(None) };
 
-            let mut output = T::default();
-            for device in devices {
-                add(fleet, device, &scope, view, &mut output)?;
-            }
-            Ok(Some(output))
-        });
+                let mut output = T::default();
+                for device in devices {
+                    add(fleet, device, &scope, view, &mut output)?;
+                }
+                Ok(Some(output))
+            })
+            .await?
+            .ok_or(ServiceError::ReportsNotReady)?;
 
-        output.await?.ok_or(ServiceError::ReportsNotReady).map(Some)
+        Ok(Some(output))
     }
 }

@@ -1,5 +1,5 @@
-//! What a person can decide, and who can decide a request. Both come from the local state and need
-//! no quorum, because they only inform: the state machine checks each decision.
+//! What a person can decide, and who can decide a request. Both answers come from the local state
+//! and need no quorum. A stale answer is harmless, because the state machine checks each decision.
 
 use holdfast_auth::{Caller, Decidable};
 use holdfast_core::domain::{Actor, AuditRecord, Timestamp, limits};
@@ -53,7 +53,8 @@ impl Context {
             decidable.exemptions = exemptions.count(store, now)?;
         }
 
-        // Every role that decides anything also decides key requests.
+        // One test covers key requests and changes, because every role that decides any request
+        // also decides key requests.
         if decider.has_role_for(RequestKind::Key) {
             for request in query::numbered_requests(store, now)? {
                 if decider.can_decide(store, &request)? {

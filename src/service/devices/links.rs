@@ -23,7 +23,7 @@ pub enum LinkedDevice {
     Hidden,
 }
 
-/// The restrictions that a device has from one other device.
+/// The restrictions that a device inherits from one other device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InheritedRestrictions {
     /// The other device.
@@ -47,11 +47,13 @@ pub struct InheritedRestrictions {
 pub struct DeviceLinks {
     /// The device into which the record was merged, if any.
     pub merged_into: Option<LinkedDevice>,
-    /// The other devices whose restrictions apply: restricted ones first, then the nearest.
+    /// The other devices whose restrictions apply. Devices that have a restriction come first, and
+    /// then the most closely linked devices.
     pub restricted_by: Vec<InheritedRestrictions>,
-    /// Whether too many devices are linked, so that every restriction in use applies.
+    /// Whether too many devices are linked to examine them all. Every restriction that is in use
+    /// then applies.
     pub truncated: bool,
-    /// The link behind which there are too many devices, if it is known.
+    /// The link that leads to too many devices, if it is known.
     pub truncated_at: Option<Link>,
     /// The volumes that another device has claimed since this device last reported them.
     pub moved: Vec<(VolumeId, LinkedDevice)>,
@@ -79,7 +81,8 @@ impl Context {
     /// Returns the devices with this host name or id, and the records that were merged into them,
     /// from the local state. The caller must have been authorised to read about all devices.
     pub async fn devices_named(&self, name: &str) -> Result<query::NamedDevices, ServiceError> {
-        // A text that cannot be searched for, such as an empty filter, is no device's name.
+        // An invalid search term, such as an empty filter, cannot be a device's name, so nothing
+        // matches.
         let Ok(name) = SearchTerm::new("computer", name) else { return Ok(Default::default()) };
         self.scan(move |view| query::devices_named(view, &name)).await
     }
@@ -90,21 +93,15 @@ fn links_of(
     scope: &DeviceScope,
     device: &Device,
 ) -> Result<DeviceLinks, StoreError> {
-    let linked = |id| -> Result<LinkedDevice, StoreError> {
-        Ok(match query::device(view, id)? {
-            Some(other) if scope.covers(&query::groups_of(view, id)?) => {
-                LinkedDevice::Visible { id, host_name: other.host_name }
-            }
-            Some(_) | None => LinkedDevice::Hidden,
-        })
-    };
-
     let sources = query::restriction_sources(view, device)?;
     let mut restricted_by = Vec::new();
     for source in sources.devices {
-        let other = linked(source.device.id)?;
-        let holder =
-            if let Link::Key { holder, .. } = source.link { Some(linked(holder)?) } else { None };
+        let other = linked_device(view, scope, source.device.id)?;
+        let holder = if let Link::Key { holder, .. } = source.link {
+            Some(linked_device(view, scope, holder)?)
+        } else {
+            None
+        };
         restricted_by.push(InheritedRestrictions {
             groups: if other == LinkedDevice::Hidden { BTreeSet::new() } else { source.groups },
             device: other,
@@ -119,15 +116,32 @@ fn links_of(
     let mut moved = Vec::new();
     for volume in &device.volumes {
         if let Some(other) = volume.moved_to {
-            moved.push((volume.id, linked(other)?));
+            moved.push((volume.id, linked_device(view, scope, other)?));
         }
     }
 
+    let merged_into = match device.merged_into {
+        Some(id) => Some(linked_device(view, scope, id)?),
+        None => None,
+    };
     Ok(DeviceLinks {
-        merged_into: device.merged_into.map(linked).transpose()?,
+        merged_into,
         restricted_by,
         truncated: sources.truncated,
         truncated_at: sources.truncated_at,
         moved,
     })
+}
+
+/// Returns the device `id` as a caller with this scope may see it.
+fn linked_device(
+    view: &StateStore,
+    scope: &DeviceScope,
+    id: DeviceId,
+) -> Result<LinkedDevice, StoreError> {
+    let Some(device) = query::device(view, id)? else { return Ok(LinkedDevice::Hidden) };
+    if !scope.covers(&query::groups_of(view, id)?) {
+        return Ok(LinkedDevice::Hidden);
+    }
+    Ok(LinkedDevice::Visible { id, host_name: device.host_name })
 }

@@ -1,9 +1,10 @@
 //! Renewal of an expired device certificate, on a connection without a client certificate.
 //!
-//! TLS rejects an expired certificate everywhere, so it never yields a caller or a permit. The
-//! device signs its request instead. The certificate is compared with the one that the cluster
-//! recorded when it issued it, so the CA that signed it may have been replaced or have expired. If
-//! a restore has lost that record, an administrator must have adopted the certificate.
+//! TLS rejects an expired certificate everywhere, so an expired certificate never yields a caller
+//! or a permit. The device signs its request instead. The presented certificate is compared with
+//! the certificate that the cluster recorded at its issue. The renewal therefore works even if the
+//! issuing CA has been replaced or has expired. If a restore has lost that record, an administrator
+//! must adopt the certificate first.
 
 use std::net::IpAddr;
 
@@ -15,7 +16,7 @@ use holdfast_core::domain::{
 use holdfast_state::query::ExpiredCertificate;
 use holdfast_state::{CommandBody, Rejection, Renew, query};
 
-use super::{EnrolmentService, IssuedCertificate};
+use super::{CommittedCertificate, EnrolmentService, IssuedCertificate};
 use crate::ServiceError;
 use crate::proposing::Proposer;
 
@@ -36,7 +37,7 @@ pub struct ExpiredRenewal {
 }
 
 /// An expired certificate that the cluster knows, and whose private key has signed the request.
-struct Authenticated {
+struct AuthenticatedCertificate {
     leaf: Leaf,
     presented: PresentedCertificate,
     expired: ExpiredCertificate,
@@ -56,86 +57,91 @@ impl EnrolmentService {
         request: &ExpiredRenewal,
         address: Option<IpAddr>,
     ) -> Result<IssuedCertificate, ServiceError> {
-        let renewed = self.try_renew_expired(request, address).await;
-        match &renewed {
-            Ok((_, true)) => {}
-            Ok((_, false)) => {
-                self.context.counters().renewed();
+        let result = self.try_renew_expired(request, address).await;
+        match &result {
+            Ok(CommittedCertificate { is_retry: true, .. }) => {}
+            Ok(CommittedCertificate { is_retry: false, .. }) => {
+                self.context.counters().count_renewal();
                 tracing::info!(device = %request.device, "renewed an expired certificate");
             }
             Err(ServiceError::Rejected(_) | ServiceError::Csr(_)) => {
-                self.context.counters().enrolment_refused();
+                self.context.counters().count_refused_enrolment();
             }
             Err(_) => {}
         }
 
-        renewed.map(|(issued, _)| issued)
+        Ok(result?.certificate)
     }
 
     async fn try_renew_expired(
         &self,
         request: &ExpiredRenewal,
         address: Option<IpAddr>,
-    ) -> Result<(IssuedCertificate, bool), ServiceError> {
+    ) -> Result<CommittedCertificate, ServiceError> {
         if !self.context.consensus().initialized() {
             return Err(ServiceError::NotInitialised);
         }
 
-        self.context.read(false).await?;
+        self.context.read_barrier().await?;
         let device = request.device;
-        let known = self.authenticate(request)?.ok_or_else(|| {
+        let Some(old_certificate) = self.authenticate(request)? else {
             let refusal = Rejection::UnknownCertificate;
             self.context.count_unauthenticated(address, OPERATION, refusal.reason());
-            refusal
-        })?;
+            return Err(refusal.into());
+        };
 
-        let count = |reason| {
+        let count_refusal = |reason| {
             self.context.count_denied((&Actor::Agent(device), address), OPERATION, reason);
         };
 
-        // A device that cannot renew asks again in every round, and must not add a record each
-        // time.
-        if let Some(refusal) = self.predict_refusal(&known)? {
-            count(refusal.reason());
+        // Refuse before proposing. A device that cannot renew asks again in every round, and must
+        // not add an audit record each time.
+        if let Some(refusal) = self.predict_refusal(&old_certificate)? {
+            count_refusal(refusal.reason());
             return Err(refusal.into());
         }
         self.refuse_shared(device)?;
 
         let certificate = self.sign_renewal(device, &request.csr).await.inspect_err(|error| {
             if let ServiceError::Csr(error) = error {
-                count(error.reason());
+                count_refusal(error.reason());
             }
         })?;
 
         let body = CommandBody::Renew(Renew {
             device,
             certificate,
-            old_not_before: known.leaf.not_before,
-            old_not_after: known.leaf.not_after,
+            old_not_before: old_certificate.leaf.not_before,
+            old_not_after: old_certificate.leaf.not_after,
             expired: true,
         });
-        let proposer = Proposer::for_device(device, known.presented, address, OPERATION);
+        let proposer = Proposer::for_device(device, old_certificate.presented, address, OPERATION);
         self.commit_certificate(proposer, request.request_id, body).await
     }
 
-    /// Returns the presented certificate if the device's enrolment lists it or an administrator has
-    /// adopted it, and its private key has signed the request. Only such a certificate is parsed,
-    /// and all failures look alike to the unauthenticated caller.
+    /// Authenticates the presented certificate. It must be listed in the device's enrolment or
+    /// adopted by an administrator, and its private key must have signed the request. An unknown
+    /// certificate is never parsed. Every failure returns `None`, so that the unauthenticated
+    /// caller cannot tell the causes apart.
     fn authenticate(
         &self,
         request: &ExpiredRenewal,
-    ) -> Result<Option<Authenticated>, ServiceError> {
+    ) -> Result<Option<AuthenticatedCertificate>, ServiceError> {
         let store = self.context.consensus().state_store();
         let device = request.device;
         let fingerprint = Fingerprint::of(&request.certificate);
-        let verify = || verify_renewal(&request.certificate, &request.csr, &request.signature);
-        let presented = |number| PresentedCertificate { fingerprint, agent_ca: Some(number) };
+        let verify_request =
+            || verify_renewal(&request.certificate, &request.csr, &request.signature);
+        let presented_with_ca =
+            |number| PresentedCertificate { fingerprint, agent_ca: Some(number) };
 
         if query::adopted_certificate(store, device)? == Some(fingerprint) {
-            // The administrator has named only a fingerprint, so the subject and the issuer are
-            // still unverified.
+            // The administrator has adopted only a fingerprint, so the subject and the issuer must
+            // be verified here.
             let uri = Actor::Agent(device).spiffe_uri(self.context.cluster());
-            let Some(leaf) = verify().filter(|leaf| leaf.uri == uri) else { return Ok(None) };
+            let Some(leaf) = verify_request().filter(|leaf| leaf.uri == uri) else {
+                return Ok(None);
+            };
 
             let issuer = query::agent_cas(store)?.into_iter().find(|ca| {
                 Authority::from_der("agent", vec![ca.certificate.to_vec().into()])
@@ -144,6 +150,7 @@ impl EnrolmentService {
                     })
                     .is_ok()
             });
+            let Some(issuer) = issuer else { return Ok(None) };
 
             let expired = ExpiredCertificate {
                 device,
@@ -151,40 +158,46 @@ impl EnrolmentService {
                 not_before: leaf.not_before,
                 not_after: leaf.not_after,
             };
-            return Ok(issuer.map(|issuer| Authenticated {
+            return Ok(Some(AuthenticatedCertificate {
                 leaf,
-                presented: presented(issuer.number),
+                presented: presented_with_ca(issuer.number),
                 expired,
                 is_retry: false,
             }));
         }
 
-        let known = query::enrolment(store, device)?.filter(|known| known.lists(&fingerprint));
-        Ok(known.and_then(|known| {
-            Some(Authenticated {
-                leaf: verify()?,
-                presented: presented(known.certificate.agent_ca),
-                expired: ExpiredCertificate::of(&known, fingerprint),
-                is_retry: known.request_id == request.request_id,
-            })
+        let Some(enrolment) = query::enrolment(store, device)? else { return Ok(None) };
+        if !enrolment.lists(&fingerprint) {
+            return Ok(None);
+        }
+        let Some(leaf) = verify_request() else { return Ok(None) };
+
+        Ok(Some(AuthenticatedCertificate {
+            leaf,
+            presented: presented_with_ca(enrolment.certificate.agent_ca),
+            expired: ExpiredCertificate::of(&enrolment, fingerprint),
+            is_retry: enrolment.request_id == request.request_id,
         }))
     }
 
     /// Returns the reason why the state machine will reject the renewal, if the local state shows
     /// one. A retry of the request that obtained the newest certificate is left to the state
     /// machine, which repeats its response.
-    fn predict_refusal(&self, known: &Authenticated) -> Result<Option<Rejection>, ServiceError> {
+    fn predict_refusal(
+        &self,
+        certificate: &AuthenticatedCertificate,
+    ) -> Result<Option<Rejection>, ServiceError> {
         let store = self.context.consensus().state_store();
-        let actor = Actor::Agent(known.expired.device);
-        match query::denial_of(store, &actor, Some(known.presented))? {
+        let actor = Actor::Agent(certificate.expired.device);
+        match query::denial_of(store, &actor, Some(certificate.presented))? {
             Some(DenialSubject::AgentCa(number)) => Ok(Some(Rejection::AgentCaWithdrawn(number))),
             Some(DenialSubject::Identity(_) | DenialSubject::Certificate(_)) => {
                 Ok(Some(Rejection::CertificateDenied(actor)))
             }
-            None if known.is_retry => Ok(None),
+            None if certificate.is_retry => Ok(None),
             None => {
                 let now = self.context.cluster_time();
-                Ok(query::expired_renewal_refusal(store, known.expired, now)?)
+                Ok(query::expired_renewal_refusal(store, certificate.expired, now)?)
             }
         }
     }

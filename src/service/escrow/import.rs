@@ -19,16 +19,16 @@ use crate::{EscrowService, KeyDecryptor, ServiceError};
 use amend::Amendment;
 pub use amend::{ImportMode, Resolution};
 
-/// Maximum number of imported keys per log entry while other clients are writing. This is about as
-/// much work as an escrow has to wait for anyway.
+/// Maximum number of imported keys per log entry while other clients are writing. An entry of this
+/// size delays an escrow by about as much as the escrow has to wait anyway.
 const MAX_THROTTLED_BATCH_KEYS: usize = 20;
 /// The pause after a throttled import entry, as a multiple of the time that the entry took.
 const THROTTLE_PAUSE_FACTOR: u32 = 6;
 /// How long an import stays throttled after it last detected another client's log entry.
 const CONTENTION_WINDOW: Duration = Duration::from_millis(100);
 
-/// Maximum number of a device's stored keys that are compared with an imported key because one of
-/// the two has no id of its own.
+/// Maximum number of a device's stored keys that are compared with an imported key under a
+/// different id. That comparison is needed if one of the two ids was derived by an import.
 const MAX_COMPARED_KEYS: usize = 32;
 
 /// Detects concurrent writers, so that imports through this server can be throttled.
@@ -44,13 +44,14 @@ pub(crate) struct ImportThrottle {
 impl ImportThrottle {
     /// Returns true if other clients have written so recently that imports should be throttled.
     fn is_contended(&self, now: Instant) -> bool {
-        self.last_contention.is_some_and(|at| now - at < CONTENTION_WINDOW)
+        self.last_contention.is_some_and(|time| now - time < CONTENTION_WINDOW)
     }
 
     /// Records the log index of an import entry. A gap since the previous import entry counts as
     /// contention from other clients.
     fn record_entry(&mut self, index: u64, now: Instant) {
-        if self.index.replace(index).is_some_and(|last| index > last + 1) {
+        let previous_index = self.index.replace(index);
+        if previous_index.is_some_and(|previous| index > previous + 1) {
             self.last_contention = Some(now);
         }
     }
@@ -70,7 +71,8 @@ pub enum ImportOutcome {
     NotCompared,
 }
 
-/// A value that a stored key did not have, and what became of it.
+/// A value in which an imported key differs from the stored key, and how the difference was
+/// resolved.
 #[derive(Debug)]
 pub struct ResolvedDifference {
     /// The key's position in the call.
@@ -92,8 +94,25 @@ pub struct ImportReport {
     pub shows_stored: bool,
 }
 
-/// The outcome of a key, with the amendment of the imported key that has the same password.
-type Comparison = (ImportOutcome, Option<Amendment>);
+/// The result of comparing an imported key with the stored keys.
+struct Comparison {
+    outcome: ImportOutcome,
+    /// The amendment of the imported key that has the same password, if there is one.
+    amendment: Option<Amendment>,
+}
+
+impl Comparison {
+    const fn without_amendment(outcome: ImportOutcome) -> Self {
+        Self { outcome, amendment: None }
+    }
+}
+
+/// An imported key with its position in the call.
+#[derive(Clone)]
+struct IndexedKey {
+    index: usize,
+    key: ImportedKey,
+}
 
 impl EscrowService {
     /// Imports recovery keys: stores those that are new and amends the others, as far as `mode`
@@ -107,13 +126,14 @@ impl EscrowService {
         keys: Vec<ImportedKey>,
         mode: ImportMode,
     ) -> Result<ImportReport, ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         self.context.check_unlimited(permit)?;
 
         let roles = self.context.roles(permit.caller())?;
         let shows_stored = Right::ManageDevices.roles().iter().any(|role| roles.contains(role));
         if mode == ImportMode::Correct && !shows_stored {
-            // The state machine refuses and audits the attempt, before anything is stored.
+            // The caller may not correct keys. Propose an empty correction, so that the state
+            // machine refuses and audits the attempt before anything is stored.
             let body = CommandBody::AmendImports { keys: Vec::new(), correct: true };
             self.context.propose(permit, new_request_id(), body).await?;
         }
@@ -123,45 +143,55 @@ impl EscrowService {
             return Ok(ImportReport { outcomes, differences: Vec::new(), shows_stored });
         }
 
-        let compares = self.record_comparison(permit, &keys).await?;
-        let keys: Vec<_> = keys.into_iter().enumerate().collect();
-        let mut compared = match compares {
-            true => self.compare_with_stored(permit, keys.clone()).await?,
-            false => keys.iter().map(|_| (ImportOutcome::Stored, None)).collect(),
+        let must_compare = self.record_comparison(permit, &keys).await?;
+        let keys: Vec<_> =
+            keys.into_iter().enumerate().map(|(index, key)| IndexedKey { index, key }).collect();
+        let mut comparisons = if must_compare {
+            self.compare_with_stored(permit, keys.clone()).await?
+        } else {
+            keys.iter().map(|_| Comparison::without_amendment(ImportOutcome::Stored)).collect()
         };
 
         let mut positions = Vec::new();
-        let mut new = Vec::new();
-        for ((index, mut key), (outcome, copy)) in keys.into_iter().zip(&compared) {
-            if *outcome == ImportOutcome::Stored && mode != ImportMode::DryRun {
-                key.disclosed |= copy.as_ref().is_some_and(|copy| copy.values.disclosed);
-                key.derived_id = copy.as_ref().map(|copy| copy.values.protector);
+        let mut new_keys = Vec::new();
+        for (IndexedKey { index, mut key }, comparison) in keys.into_iter().zip(&comparisons) {
+            if comparison.outcome == ImportOutcome::Stored && mode != ImportMode::DryRun {
+                // A key that gains its real id is stored again, and inherits from its earlier copy.
+                let copy = comparison.amendment.as_ref();
+                if copy.is_some_and(|copy| copy.values.disclosed) {
+                    key.disclosed = true;
+                }
+                key.derived_id = copy.map(|copy| copy.values.protector);
                 positions.push(index);
-                new.push(key);
+                new_keys.push(key);
             }
         }
-        self.store(permit, &new).await?;
+        self.store(permit, &new_keys).await?;
 
-        // Another client may have imported one of these keys concurrently.
-        let lost = self.context.scan(move |view| {
-            let mut lost = Vec::new();
-            for (index, key) in positions.into_iter().zip(new) {
-                if !is_stored_as_sent(view, &key)? {
-                    lost.push((index, key));
+        // Another client may have imported a key with the same id concurrently. Find the keys that
+        // lost that race, and compare them with what is stored now.
+        let lost_keys = self
+            .context
+            .scan(move |view| {
+                let mut lost_keys = Vec::new();
+                for (index, key) in positions.into_iter().zip(new_keys) {
+                    if !is_stored_as_sent(view, &key)? {
+                        lost_keys.push(IndexedKey { index, key });
+                    }
                 }
-            }
-            Ok(lost)
-        });
-        let lost = lost.await?;
-        let again = self.compare_with_stored(permit, lost.clone()).await?;
-        for ((index, _), comparison) in lost.into_iter().zip(again) {
-            if let Some(slot) = compared.get_mut(index) {
+                Ok(lost_keys)
+            })
+            .await?;
+        let new_comparisons = self.compare_with_stored(permit, lost_keys.clone()).await?;
+        for (lost_key, comparison) in lost_keys.into_iter().zip(new_comparisons) {
+            if let Some(slot) = comparisons.get_mut(lost_key.index) {
                 *slot = comparison;
             }
         }
 
-        let (outcomes, amendments): (Vec<_>, Vec<_>) = compared.into_iter().unzip();
-        let mut amendments: Vec<_> = amendments.into_iter().flatten().collect();
+        let outcomes: Vec<_> = comparisons.iter().map(|comparison| comparison.outcome).collect();
+        let mut amendments: Vec<_> =
+            comparisons.into_iter().filter_map(|comparison| comparison.amendment).collect();
         self.amend(permit, &mut amendments, mode).await?;
 
         let mut differences = Vec::new();
@@ -179,27 +209,37 @@ impl EscrowService {
         permit: &Permit,
         keys: Vec<ImportedKey>,
     ) -> Result<Vec<ImportOutcome>, ServiceError> {
-        let submitted = keys.clone();
-        let new = self.context.scan(move |view| {
-            let mut new = Vec::new();
-            for key in submitted {
-                if candidates(view, key.device, key.protector)?.is_empty() {
-                    new.push(key);
+        let submitted_keys = keys.clone();
+        let new_keys = self
+            .context
+            .scan(move |view| {
+                let mut new_keys = Vec::new();
+                for key in submitted_keys {
+                    if possible_duplicates(view, key.device, key.protector)?.is_empty() {
+                        new_keys.push(key);
+                    }
                 }
-            }
-            Ok(new)
-        });
-        self.store(permit, &new.await?).await?;
+                Ok(new_keys)
+            })
+            .await?;
+        self.store(permit, &new_keys).await?;
 
-        // The outcomes are read back, because only the first of several keys with one id is stored.
-        let outcomes = self.context.scan(move |view| {
-            let outcome = |key| match is_stored_as_sent(view, key)? {
-                true => Ok(ImportOutcome::Stored),
-                false => Ok(ImportOutcome::NotCompared),
-            };
-            keys.iter().map(outcome).collect()
-        });
-        outcomes.await
+        // Read the outcomes back from the state, because only the first of several keys with one id
+        // is stored.
+        self.context
+            .scan(move |view| {
+                let mut outcomes = Vec::new();
+                for key in &keys {
+                    let is_stored = is_stored_as_sent(view, key)?;
+                    outcomes.push(if is_stored {
+                        ImportOutcome::Stored
+                    } else {
+                        ImportOutcome::NotCompared
+                    });
+                }
+                Ok(outcomes)
+            })
+            .await
     }
 
     /// Returns those of `ids` that were neither imported nor deleted.
@@ -211,7 +251,7 @@ impl EscrowService {
         permit: &Permit,
         ids: Vec<ProtectorId>,
     ) -> Result<query::MissingImports, ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         self.context.check_unlimited(permit)?;
         self.context.scan(move |view| query::missing_imports(view, &ids)).await
     }
@@ -221,11 +261,11 @@ impl EscrowService {
     async fn store(&self, permit: &Permit, mut keys: &[ImportedKey]) -> Result<(), ServiceError> {
         let mut throttle = self.import_throttle.lock().await;
         while !keys.is_empty() {
-            let begun = Instant::now();
-            let is_contended = throttle.is_contended(begun);
+            let start = Instant::now();
+            let is_contended = throttle.is_contended(start);
             let batch_size =
                 if is_contended { keys.len().min(MAX_THROTTLED_BATCH_KEYS) } else { keys.len() };
-            let (batch, later) = keys.split_at(batch_size);
+            let (batch, remaining_keys) = keys.split_at(batch_size);
 
             let body = CommandBody::ImportKeys(batch.to_vec());
             let position = self.context.propose(permit, new_request_id(), body).await?.position;
@@ -233,10 +273,10 @@ impl EscrowService {
             throttle.record_entry(position.index, Instant::now());
 
             if is_contended {
-                let pause = (begun.elapsed() * THROTTLE_PAUSE_FACTOR).min(CONTENTION_WINDOW / 4);
+                let pause = (start.elapsed() * THROTTLE_PAUSE_FACTOR).min(CONTENTION_WINDOW / 4);
                 tokio::time::sleep(pause).await;
             }
-            keys = later;
+            keys = remaining_keys;
         }
         Ok(())
     }
@@ -250,45 +290,52 @@ impl EscrowService {
         keys: &[ImportedKey],
     ) -> Result<bool, ServiceError> {
         let ids: Vec<_> = keys.iter().map(|key| (key.device, key.protector)).collect();
-        let compares = self.context.scan(move |view| {
-            for (device, protector) in ids {
-                if !candidates(view, device, protector)?.is_empty() {
-                    return Ok(true);
+        let has_candidates = self
+            .context
+            .scan(move |view| {
+                for (device, protector) in ids {
+                    if !possible_duplicates(view, device, protector)?.is_empty() {
+                        return Ok(true);
+                    }
                 }
-            }
-            Ok(false)
-        });
-        let compares = compares.await?;
+                Ok(false)
+            })
+            .await?;
 
-        if compares {
+        if has_candidates {
             let body = CommandBody::ImportKeys(Vec::new());
             self.context.propose(permit, new_request_id(), body).await?;
         }
-        Ok(compares)
+        Ok(has_candidates)
     }
 
     /// Compares keys, which are given with their positions in the call, with the stored keys.
     async fn compare_with_stored(
         &self,
         permit: &Permit,
-        keys: Vec<(usize, ImportedKey)>,
+        keys: Vec<IndexedKey>,
     ) -> Result<Vec<Comparison>, ServiceError> {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
 
         let decryptor = self.sealing.decryptor()?;
-        let to = self.escrow_key(permit)?.key;
-        let compared = self.context.scan(move |view| {
-            let comparisons =
-                keys.iter().map(|(index, key)| compare(view, decryptor.as_ref(), &to, *index, key));
-            Ok(comparisons.collect::<Result<Vec<_>, ServiceError>>())
-        });
-        compared.await?
+        let escrow_key = self.escrow_key(permit)?.key;
+        self.context
+            .scan(move |view| {
+                let comparisons = keys
+                    .iter()
+                    .map(|IndexedKey { index, key }| {
+                        compare(view, decryptor.as_ref(), &escrow_key, *index, key)
+                    })
+                    .collect::<Result<Vec<_>, ServiceError>>();
+                Ok(comparisons)
+            })
+            .await?
     }
 }
 
-fn is_derived(id: ProtectorId) -> bool {
+fn is_derived_id(id: ProtectorId) -> bool {
     DeviceId::new(id.uuid()).is_name_derived()
 }
 
@@ -302,18 +349,18 @@ fn is_stored_as_sent(view: &StateStore, key: &ImportedKey) -> Result<bool, Store
     Ok(stored.is_some_and(|stored| stored.sealed == key.key))
 }
 
-/// Returns the stored keys that an imported key may duplicate: those with the same id, and the
-/// device's other keys if an import has derived one of the two ids.
-fn candidates(
+/// Returns the stored keys that an imported key may duplicate. These are the keys with the same id.
+/// A key of the same device with another id also counts, if either id was derived by an import.
+fn possible_duplicates(
     view: &StateStore,
     device: DeviceId,
     protector: ProtectorId,
 ) -> Result<Vec<SealedKey>, StoreError> {
     let mut candidates = keys_by_id(view, protector)?;
-    if is_derived(protector) || candidates.is_empty() {
+    if is_derived_id(protector) || candidates.is_empty() {
         for key_ref in query::keys_of_device(view, device, MAX_COMPARED_KEYS)? {
             if key_ref.protector != protector
-                && (is_derived(protector) || is_derived(key_ref.protector))
+                && (is_derived_id(protector) || is_derived_id(key_ref.protector))
             {
                 candidates.extend(query::sealed_key(view, key_ref)?);
             }
@@ -329,11 +376,12 @@ fn keys_by_id(view: &StateStore, protector: ProtectorId) -> Result<Vec<SealedKey
     let newest = query::sealed_key(view, KeyRef { protector, version: KeyVersion::NONE })?;
     let Some(newest) = newest else { return Ok(Vec::new()) };
 
-    let imported = match newest.at.version {
-        KeyVersion::IMPORTED => None,
-        _ => query::sealed_key(view, imported_key_ref(protector))?,
-    };
-    Ok([newest].into_iter().chain(imported).collect())
+    let is_imported = newest.at.version == KeyVersion::IMPORTED;
+    let mut keys = vec![newest];
+    if !is_imported && let Some(imported) = query::sealed_key(view, imported_key_ref(protector))? {
+        keys.push(imported);
+    }
+    Ok(keys)
 }
 
 /// Decrypts an imported key and compares it with the stored keys that it may duplicate. A stored
@@ -341,21 +389,22 @@ fn keys_by_id(view: &StateStore, protector: ProtectorId) -> Result<Vec<SealedKey
 fn compare(
     view: &StateStore,
     decryptor: &dyn KeyDecryptor,
-    to: &EscrowPublicKey,
+    escrow_key: &EscrowPublicKey,
     index: usize,
     new: &ImportedKey,
 ) -> Result<Comparison, ServiceError> {
-    let mut same = candidates(view, new.device, new.protector)?;
-    if same.is_empty() {
-        return Ok((ImportOutcome::Stored, None));
+    let mut matches = possible_duplicates(view, new.device, new.protector)?;
+    if matches.is_empty() {
+        return Ok(Comparison::without_amendment(ImportOutcome::Stored));
     }
-    // A retry sends the same ciphertext. That shows no knowledge of the password.
-    if same.iter().any(|stored| stored.sealed == new.key) {
-        return Ok((ImportOutcome::Duplicate, None));
+    // The same ciphertext means a retry. It does not prove that the caller knows the password, so
+    // the stored key is not amended.
+    if matches.iter().any(|stored| stored.sealed == new.key) {
+        return Ok(Comparison::without_amendment(ImportOutcome::Duplicate));
     }
 
     let binding = Binding {
-        cluster: to.cluster,
+        cluster: escrow_key.cluster,
         device: new.device,
         volume: VolumeId::new(new.protector.uuid()),
         protector: new.protector,
@@ -364,39 +413,49 @@ fn compare(
     };
     let sent = decryptor.open(&binding, Part::Key, &new.key).map_err(decryption_error)?;
 
-    let is_taken = same.iter().any(|stored| stored.at == imported_key_ref(new.protector));
-    same.retain(|stored| {
-        let opened = decryptor.open(&binding_of(stored, to.cluster), Part::Key, &stored.sealed);
+    let is_taken = matches.iter().any(|stored| stored.at == imported_key_ref(new.protector));
+    matches.retain(|stored| {
+        let opened =
+            decryptor.open(&binding_of(stored, escrow_key.cluster), Part::Key, &stored.sealed);
         opened.is_ok_and(|opened| opened.is_same(&sent))
     });
 
-    // The id is bound into the ciphertext, so a key that gains its id is stored a second time.
-    let gains_id =
-        !is_derived(new.protector) && same.iter().all(|stored| is_derived(stored.at.protector));
-    let outcome = match same.is_empty() {
-        true if is_taken => ImportOutcome::Different,
-        false if !gains_id => ImportOutcome::Duplicate,
-        true | false => ImportOutcome::Stored,
+    // A key gains its id if it has a real id now, and is stored only under derived ids so far. It
+    // is then stored a second time, because the id is bound into the ciphertext.
+    let gains_id = !is_derived_id(new.protector)
+        && matches.iter().all(|stored| is_derived_id(stored.at.protector));
+    let outcome = if matches.is_empty() && is_taken {
+        ImportOutcome::Different
+    } else if !matches.is_empty() && !gains_id {
+        ImportOutcome::Duplicate
+    } else {
+        ImportOutcome::Stored
     };
 
-    let imported = same.iter().filter(|stored| stored.at.version == KeyVersion::IMPORTED);
-    let Some(stored) = imported.min_by_key(|stored| is_derived(stored.at.protector)) else {
-        return Ok((outcome, None));
-    };
+    // Only an imported key can be amended. Prefer a key with a real id, because `false` sorts
+    // first.
+    let stored = matches
+        .iter()
+        .filter(|stored| stored.at.version == KeyVersion::IMPORTED)
+        .min_by_key(|stored| is_derived_id(stored.at.protector));
+    let Some(stored) = stored else { return Ok(Comparison::without_amendment(outcome)) };
 
     let mut amendment = Amendment::new(index, new.amendment(stored.at.protector, stored.device));
     if gains_id {
         let copy = query::key(view, stored.at.protector, stored.at.version)?;
-        amendment.values.disclosed |= copy.is_some_and(|copy| copy.summary.disclosed_at.is_some());
+        if copy.is_some_and(|copy| copy.summary.disclosed_at.is_some()) {
+            amendment.values.disclosed = true;
+        }
         amendment.values.real_id = Some(new.protector);
     } else if let Some(package) = &new.package {
         let sent = decryptor.open(&binding, Part::Package, package).map_err(decryption_error)?;
-        let binding = binding_of(stored, to.cluster);
-        match stored.package.as_ref().map(|sealed| decryptor.open(&binding, Part::Package, sealed))
-        {
+        let binding = binding_of(stored, escrow_key.cluster);
+        let stored_package =
+            stored.package.as_ref().map(|sealed| decryptor.open(&binding, Part::Package, sealed));
+        match stored_package {
             None => {
-                let sealed = seal_package(to, &binding, &sent);
-                amendment.values.package = Some(sealed.map_err(decryption_error)?);
+                let sealed = seal_package(escrow_key, &binding, &sent).map_err(decryption_error)?;
+                amendment.values.package = Some(sealed);
             }
             Some(Ok(opened)) if opened.is_same(&sent) => {}
             Some(_) => {
@@ -411,7 +470,7 @@ fn compare(
         }
     }
 
-    Ok((outcome, Some(amendment)))
+    Ok(Comparison { outcome, amendment: Some(amendment) })
 }
 
 #[cfg(test)]

@@ -9,12 +9,22 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 /// A receipt's signature and its signer.
-type ReceiptSignature = (Bytes, Arc<NodeSigner>);
+pub(crate) struct ReceiptSignature {
+    pub(crate) signature: Bytes,
+    pub(crate) signer: Arc<NodeSigner>,
+}
+
+/// A receipt that waits for its batch to be signed.
+struct WaitingReceipt {
+    fields: ReceiptFields,
+    /// The channel for its signature.
+    sender: oneshot::Sender<ReceiptSignature>,
+}
 
 /// Signs escrow receipts with the node's newest key. Concurrent receipts are signed as one batch.
 pub(crate) struct ReceiptBatchSigner {
     signer: watch::Receiver<Arc<NodeSigner>>,
-    waiting: Mutex<Vec<(ReceiptFields, oneshot::Sender<ReceiptSignature>)>>,
+    waiting: Mutex<Vec<WaitingReceipt>>,
 }
 
 impl ReceiptBatchSigner {
@@ -25,26 +35,27 @@ impl ReceiptBatchSigner {
     /// Signs a receipt, or returns `None` if signing fails. There is no batching delay: the call
     /// only yields to the tasks that are ready to run.
     pub(crate) async fn sign(&self, fields: ReceiptFields) -> Option<ReceiptSignature> {
-        let (answer, signed) = oneshot::channel();
-        self.waiting.lock().push((fields, answer));
+        let (sender, receiver) = oneshot::channel();
+        self.waiting.lock().push(WaitingReceipt { fields, sender });
         tokio::task::yield_now().await;
 
-        // The first task to resume signs the whole batch, so that no call depends on one that may
-        // be cancelled.
+        // Every task signs whatever is waiting, so the first task to resume signs the whole batch.
+        // No call then depends on another call, which might be cancelled.
         self.sign_waiting();
-        signed.await.ok()
+        receiver.await.ok()
     }
 
     fn sign_waiting(&self) {
         let waiting = std::mem::take(&mut *self.waiting.lock());
-        let (fields, answers): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
+        let (fields, senders): (Vec<_>, Vec<_>) =
+            waiting.into_iter().map(|receipt| (receipt.fields, receipt.sender)).unzip();
         let signer = Arc::clone(&self.signer.borrow());
 
         // On failure the senders are dropped, and each waiting call reports the error.
         let Ok(signatures) = signer.sign_receipts(&fields) else { return };
-        for (signature, answer) in signatures.into_iter().zip(answers) {
-            // A cancelled call needs no result.
-            drop(answer.send((signature, Arc::clone(&signer))));
+        for (signature, sender) in signatures.into_iter().zip(senders) {
+            // Sending fails only if the call was cancelled, and then nobody needs the result.
+            drop(sender.send(ReceiptSignature { signature, signer: Arc::clone(&signer) }));
         }
     }
 }
@@ -70,11 +81,11 @@ mod tests {
         let (first, second) = tokio::join!(receipts.sign(fields(1)), receipts.sign(fields(2)));
         let signed = [first, second, receipts.sign(fields(3)).await].map(Option::unwrap);
 
-        assert_eq!(signed.each_ref().map(|(signature, _)| signature.len()), [128, 128, 64]);
+        assert_eq!(signed.each_ref().map(|receipt| receipt.signature.len()), [128, 128, 64]);
         let verifier = StatementVerifier::new(CLUSTER, ca.authority());
-        for (index, (signature, signer)) in (1..).zip(signed) {
+        for (index, ReceiptSignature { signature, signer }) in (1..).zip(signed) {
             verifier
-                .receipt(&fields(index), signer.node(), signer.chain(), &signature, now())
+                .verify_receipt(&fields(index), signer.node(), signer.chain(), &signature, now())
                 .unwrap();
         }
     }

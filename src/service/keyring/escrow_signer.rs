@@ -26,22 +26,29 @@ impl RootKeyService {
         permit: &Permit,
         chain: Vec<Bytes>,
     ) -> Result<bool, ServiceError> {
-        let present = self.newest_keyring(permit).await?.signer.chain;
-        if present == chain {
+        let current_chain = self.newest_keyring(permit).await?.signer.chain;
+        if current_chain == chain {
             return Ok(false);
         }
 
-        let damaged = |error| ServiceError::Integrity(format!("the escrow signer: {error}"));
-        let old = present.first().ok_or_else(|| damaged(CertificateError::Missing))?;
-        let key = Leaf::read(old).map_err(damaged)?.public_key;
-        let new = self.verify_signer_chain(&chain, self.context.cluster(), self.context.now())?;
-        if new.public_key != key {
+        let damaged_signer_error =
+            |error| ServiceError::Integrity(format!("the escrow signer: {error}"));
+        let old_certificate =
+            current_chain.first().ok_or_else(|| damaged_signer_error(CertificateError::Missing))?;
+        let key = Leaf::read(old_certificate).map_err(damaged_signer_error)?.public_key;
+        let new_leaf =
+            self.verify_signer_chain(&chain, self.context.cluster(), self.context.now())?;
+        if new_leaf.public_key != key {
             let problem = "the certificate is for another key than the escrow signer has";
             return Err(FieldError::new(SIGNER_CHAIN_FIELD, problem).into());
         }
 
-        let body = CommandBody::RenewSigner(RenewSigner { replaces: Fingerprint::of(old), chain });
-        Ok(self.change(permit, new_request_id(), body).await?.changed)
+        let body = CommandBody::RenewSigner(RenewSigner {
+            replaces: Fingerprint::of(old_certificate),
+            chain,
+        });
+        let change = self.change(permit, new_request_id(), body).await?;
+        Ok(change.changed)
     }
 
     /// Verifies that devices will accept the escrow signer's new certificate chain if they trust
@@ -65,13 +72,10 @@ impl RootKeyService {
         })?;
 
         let expected = escrow_signer_uri(cluster);
-        if leaf.uri == expected {
-            Ok(leaf)
-        } else {
-            Err(FieldError::new(
-                SIGNER_CHAIN_FIELD,
-                format!("the certificate is for {}, not {expected}", leaf.uri),
-            ))
+        if leaf.uri != expected {
+            let problem = format!("the certificate is for {}, not {expected}", leaf.uri);
+            return Err(FieldError::new(SIGNER_CHAIN_FIELD, problem));
         }
+        Ok(leaf)
     }
 }

@@ -1,6 +1,6 @@
-//! Peer unsealing: an unsealed member sends the root key to a restarted one without operator
-//! action. It is disabled unless both are configured for it, because a server's disk also holds its
-//! certificate.
+//! Peer unsealing: an unsealed member sends the root key to a restarted member without operator
+//! action. It is disabled unless both members are configured for it, because a server's disk holds
+//! the certificate with which the root key can be requested.
 //!
 //! The sender first checks the requester against linearizable state and audits the transfer. It
 //! releases nothing unless the record is known to be committed. The recipient keeps the root key in
@@ -64,12 +64,12 @@ impl PeerUnsealing {
         caller: &Caller,
         public_key: &KemPublicKey,
     ) -> Result<GivenRootKey, ServiceError> {
-        let given = self.try_send_root_key(sender, caller, public_key).await;
-        match &given {
-            Ok(given) => {
-                self.context.counters().root_key_given();
+        let result = self.try_send_root_key(sender, caller, public_key).await;
+        match &result {
+            Ok(transfer) => {
+                self.context.counters().count_root_key_given();
                 let to = sender.id.get();
-                let index = given.position.index;
+                let index = transfer.position.index;
                 tracing::warn!(
                     to,
                     index,
@@ -89,7 +89,7 @@ impl PeerUnsealing {
             }
         }
 
-        given
+        result
     }
 
     async fn try_send_root_key(
@@ -106,15 +106,14 @@ impl PeerUnsealing {
         }
 
         // Use linearizable state to check for denials, removals and a sealed cluster.
-        self.context.read(false).await?;
+        self.context.read_barrier().await?;
         self.context.refuse_denied(caller, GET_ROOT_KEY_OPERATION)?;
-        PeerHandle::new(self.context.consensus()).check(sender, Call::MembersOnly)?.map_err(
-            |refusal| {
-                let reason = refusal.reason();
-                let message = refusal.to_string();
-                self.refuse(caller, Denied::new(reason, message))
-            },
-        )?;
+        let membership =
+            PeerHandle::new(self.context.consensus()).check(sender, Call::MembersOnly)?;
+        if let Err(refusal) = membership {
+            let denied = Denied::new(refusal.reason(), refusal.to_string());
+            return Err(self.refuse(caller, denied));
+        }
 
         let meta = self.context.state_meta()?;
         if meta.sealed {
@@ -138,7 +137,8 @@ impl PeerUnsealing {
         let answer = self.context.propose_as(proposer, request, body).await?;
         self.context.wait_applied(answer.position).await?;
 
-        // The leader may be the requesting node itself, so its response is not trusted.
+        // Look for the audit record in this node's own log. The leader may be the requesting node
+        // itself, so its response is not trusted.
         self.context.check_recorded_since(meta.audit.sequence, |record| {
             record.action == AuditAction::Unseal
                 && record.outcome == AuditOutcome::Ok
@@ -171,18 +171,21 @@ impl PeerUnsealing {
     pub async fn request_root_key(&self) -> Result<PeerUnsealOutcome, ServiceError> {
         // First unlock a new keyring locally, if this node is able to.
         refresh_sealing(&self.context, &self.sealing).await?;
-        let view = self.context.consensus().state_store();
-        let lacks = |keyring: &Keyring| !self.sealing.has_unlocked(keyring);
-        if self.context.state_meta()?.sealed || !query::keyring(view)?.as_ref().is_some_and(lacks) {
+        if self.context.state_meta()?.sealed {
+            return Ok(PeerUnsealOutcome::NotNeeded);
+        }
+        let keyring = query::keyring(self.context.consensus().state_store())?;
+        if keyring.is_none_or(|keyring| self.sealing.has_unlocked(&keyring)) {
             return Ok(PeerUnsealOutcome::NotNeeded);
         }
 
-        let members = self.context.consensus().statuses(true).await.members;
+        let query_members = true;
+        let members = self.context.consensus().statuses(query_members).await.members;
         let mut outcome = PeerUnsealOutcome::NoUnsealedPeer;
         for status in members {
             let giver = status.member.id;
-            let unsealed = status.report.is_ok_and(|report| report.unsealed);
-            if giver == self.context.node() || !unsealed {
+            let is_unsealed = status.report.is_ok_and(|report| report.unsealed);
+            if giver == self.context.node() || !is_unsealed {
                 continue;
             }
 
@@ -201,8 +204,13 @@ impl PeerUnsealing {
 
     async fn request_from_peer(&self, giver: NodeId) -> Result<(), ServiceError> {
         let key = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng());
-        let given = self.context.consensus().request_root_key(giver, key.public_key()).await;
-        self.install_received(giver, &key, given.map_err(ServiceError::Sealed)?).await
+        let transfer = self
+            .context
+            .consensus()
+            .request_root_key(giver, key.public_key())
+            .await
+            .map_err(ServiceError::Sealed)?;
+        self.install_received(giver, &key, transfer).await
     }
 
     /// Decrypts the root key received from a member, and installs it.
@@ -210,23 +218,23 @@ impl PeerUnsealing {
         &self,
         giver: NodeId,
         key: &PrivateKey,
-        given: GivenRootKey,
+        transfer: GivenRootKey,
     ) -> Result<(), ServiceError> {
-        let GivenRootKey { sealed, seals, position } = given;
+        let GivenRootKey { sealed, seals, position } = transfer;
         // Once the transfer's log entry is applied, this node has the keyring and seal state of
         // that moment.
         self.context.wait_applied(position).await?;
 
         let cluster = self.context.cluster();
         let to = self.context.node();
-        let unusable =
+        let sealed_error =
             |error: holdfast_core::crypto::CryptoError| ServiceError::Sealed(error.to_string());
         let handover = RootKeyTransfer { cluster, from: giver, to, seals };
-        let root = handover.open(key, &sealed).map_err(unusable)?;
+        let root = handover.open(key, &sealed).map_err(sealed_error)?;
 
         let parts = keyring_parts(&self.keyring()?);
-        let unlocked = UnlockedKeyring::unlock(&root, cluster, &parts, &mut system_rng());
-        let unlocked = unlocked.map_err(unusable)?;
+        let unlocked = UnlockedKeyring::unlock(&root, cluster, &parts, &mut system_rng())
+            .map_err(sealed_error)?;
         self.sealing.install(unlocked, parts, Some(Arc::new(root)), seals);
 
         // If the cluster has been sealed since, this discards the root key again.

@@ -16,8 +16,8 @@ use crate::{RootKeyService, ServiceError};
 /// A request to replace the cluster's root key.
 #[derive(Debug)]
 pub struct NewRootKey {
-    /// The current root key. An administrator alone does not have it, so it proves that the share
-    /// holders agreed.
+    /// The current root key. An administrator alone does not have it, so presenting it proves that
+    /// the share holders agreed.
     pub current: RootKey,
     /// The new root key.
     pub root: Arc<RootKey>,
@@ -35,21 +35,22 @@ impl RootKeyService {
     /// [`ServiceError::Share`] if the caller does not, or a [`holdfast_state::Rejection`] if the
     /// cluster is sealed or the keyring was changed concurrently.
     pub async fn rekey(&self, permit: &Permit, new: NewRootKey) -> Result<bool, ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         self.context.refuse_sealed()?;
 
         let keyring = self.keyring()?;
         let cluster = self.context.cluster();
         if self.is_current_root_key(&new, &keyring) {
-            // The server that performed the rekey may be gone, so keep the key here. This never
-            // unseals a node: unsealing requires key shares and is audited.
+            // This is a retry. The server that performed the rekey may be gone, so install the new
+            // key here too. Do that only on a node that is already unsealed, because unsealing
+            // requires key shares and is audited.
             if self.sealing.decryptor().is_ok() && !self.sealing.has_unlocked(&keyring) {
                 self.install_root_key(&keyring, &new)?;
             }
             return Ok(false);
         }
 
-        let old = self.sealing.root_key().await?;
+        let old_root = self.sealing.root_key().await?;
         if new.current.check(cluster, &keyring.root_check).is_err() {
             let share_error = ShareError::new(
                 ShareErrorKind::OtherRootKey,
@@ -61,19 +62,19 @@ impl RootKeyService {
             return Err(share_error.into());
         }
 
-        let body = CommandBody::Rekey(self.rewrap(&keyring, &old, &new)?);
+        let body = CommandBody::Rekey(self.rewrap(&keyring, &old_root, &new)?);
         let changed = match self.change(permit, new_request_id(), body).await {
             Ok(_) => true,
             Err(ServiceError::Rejected(Rejection::KeyringChanged)) => {
-                self.context.read(false).await?;
+                self.context.read_barrier().await?;
                 false
             }
             Err(error) => return Err(error),
         };
 
         let keyring = self.keyring().map_err(ServiceError::after_commit)?;
-        // The concurrent change may be this same request, sent through a server whose response was
-        // lost.
+        // A concurrent change is an error only if it installed another root key. It may instead be
+        // this same request, sent earlier through a server whose response was lost.
         if !changed && !self.is_current_root_key(&new, &keyring) {
             return Err(Rejection::KeyringChanged.into());
         }
@@ -92,12 +93,15 @@ impl RootKeyService {
     ) -> Result<Rekey, ServiceError> {
         let cluster = self.context.cluster();
         let parts = keyring_parts(keyring);
-        let failed =
+        let sealed_error =
             |error: holdfast_core::crypto::CryptoError| ServiceError::Sealed(error.to_string());
-        let rewrapped = parts.rewrap(old, &new.root, cluster, &mut system_rng()).map_err(failed)?;
+        let rewrapped =
+            parts.rewrap(old, &new.root, cluster, &mut system_rng()).map_err(sealed_error)?;
 
-        let tried = UnlockedKeyring::unlock(&new.root, cluster, &rewrapped, &mut system_rng());
-        drop(tried.map_err(failed)?);
+        drop(
+            UnlockedKeyring::unlock(&new.root, cluster, &rewrapped, &mut system_rng())
+                .map_err(sealed_error)?,
+        );
 
         Ok(Rekey {
             replaces: keyring.root_check,
@@ -116,16 +120,14 @@ impl RootKeyService {
     }
 
     pub(crate) fn keyring(&self) -> Result<Keyring, ServiceError> {
-        let keyring = query::keyring(self.context.consensus().state_store())?;
-        keyring.ok_or(ServiceError::NotInitialised)
+        query::keyring(self.context.consensus().state_store())?.ok_or(ServiceError::NotInitialised)
     }
 
     /// Installs the new root key, because this may be the only node that has it so far.
     fn install_root_key(&self, keyring: &Keyring, new: &NewRootKey) -> Result<(), ServiceError> {
         let cluster = self.context.cluster();
         let parts = keyring_parts(keyring);
-        let unlocked = UnlockedKeyring::unlock(&new.root, cluster, &parts, &mut system_rng());
-        let unlocked = unlocked
+        let unlocked = UnlockedKeyring::unlock(&new.root, cluster, &parts, &mut system_rng())
             .map_err(|error| ServiceError::Integrity(format!("the new keyring: {error}")))?;
 
         let seals = self.context.state_meta()?.seals;

@@ -112,68 +112,80 @@ impl RootKeyService {
         request_id: RequestId,
         share: Share,
     ) -> Result<UnsealProgress, ServiceError> {
-        // Attempts with invalid shares must appear in the audit log, whatever response the caller
-        // gets.
-        let refuse = |share_error: ShareError| {
-            let action = permit.operation().name();
-            self.context.count_denied(permit.caller().origin(), action, share_error.kind.as_str());
-            ServiceError::from(share_error)
-        };
         let _one_at_a_time = self.share_lock.lock().await;
 
         // Use the newest share set and seal count that a quorum knows.
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         let seals = self.context.state_meta()?.seals;
-        let keyring = query::keyring(self.context.consensus().state_store())?;
-        let keyring = keyring.ok_or(ServiceError::NotInitialised)?;
-        let Some(set) = keyring.shares else { return Err(refuse(not_split())) };
+        let keyring = query::keyring(self.context.consensus().state_store())?
+            .ok_or(ServiceError::NotInitialised)?;
+        let Some(set) = keyring.shares else { return Err(self.refuse_share(permit, not_split())) };
 
         let expected = ExpectedShares { cluster: self.context.cluster(), set, seals };
         // Check the share even if this node needs none, so that the holder of an invalid share
         // finds out before the share is needed.
-        expected.check(&share).map_err(refuse)?;
+        expected.check(&share).map_err(|error| self.refuse_share(permit, error))?;
 
         refresh_sealing(&self.context, &self.sealing).await?;
         // A node that has only unlocked an older keyring, from before a rekey, still needs the
         // shares.
         if self.sealing.has_unlocked(&keyring) {
-            return Ok(self.unseal_progress(set, true, set.threshold()));
+            return Ok(self.completed_progress(set));
         }
 
-        match self.sealing.add_share(share, request_id, expected).map_err(refuse)? {
-            ShareStep::More(given) => Ok(self.unseal_progress(set, false, given)),
+        let step = self
+            .sealing
+            .add_share(share, request_id, expected)
+            .map_err(|error| self.refuse_share(permit, error))?;
+        match step {
+            ShareStep::More(given) => Ok(UnsealProgress {
+                node: self.context.node(),
+                unsealed: false,
+                given,
+                threshold: set.threshold(),
+            }),
             ShareStep::Enough(root, numbers) => {
-                let unlocked = self.unlock(&root, &keyring, refuse)?;
+                let unlocked = self.unlock(permit, &root, &keyring)?;
                 tracing::info!(shares = ?numbers, "enough shares of the root key were given");
 
                 self.audit_unseal(permit, request_id, seals, numbers).await?;
                 self.sealing.install(unlocked, keyring_parts(&keyring), Some(root), seals);
                 refresh_sealing(&self.context, &self.sealing).await?;
-                Ok(self.unseal_progress(set, true, set.threshold()))
+                Ok(self.completed_progress(set))
             }
         }
     }
 
-    fn unseal_progress(&self, set: ShareSet, unsealed: bool, given: u8) -> UnsealProgress {
-        UnsealProgress { node: self.context.node(), unsealed, given, threshold: set.threshold() }
+    /// Returns the progress of a node that is unsealed.
+    fn completed_progress(&self, set: ShareSet) -> UnsealProgress {
+        let threshold = set.threshold();
+        UnsealProgress { node: self.context.node(), unsealed: true, given: threshold, threshold }
+    }
+
+    /// Returns the error for an invalid share, and counts the refusal. Such attempts must appear in
+    /// the audit log, whatever response the caller gets.
+    fn refuse_share(&self, permit: &Permit, error: ShareError) -> ServiceError {
+        let action = permit.operation().name();
+        self.context.count_denied(permit.caller().origin(), action, error.kind.as_str());
+        ServiceError::from(error)
     }
 
     fn unlock(
         &self,
+        permit: &Permit,
         root: &RootKey,
         keyring: &Keyring,
-        refuse: impl Fn(ShareError) -> ServiceError,
     ) -> Result<UnlockedKeyring, ServiceError> {
         let cluster = self.context.cluster();
         let parts = keyring_parts(keyring);
         UnlockedKeyring::unlock(root, cluster, &parts, &mut system_rng()).map_err(|error| {
             if matches!(error, CryptoError::WrongRootKey) {
-                // The checksums are valid and the shares are consistent, so this is not a typing
-                // error.
+                // The checksums are valid and the shares are consistent, so a share was forged and
+                // not mistyped.
                 self.sealing.wipe_shares();
                 let message = "the shares together don't give this cluster's root key: at least \
                     one of them is forged. All were dropped: start again with other shares";
-                return refuse(ShareError::new(ShareErrorKind::Forged, message));
+                return self.refuse_share(permit, ShareError::new(ShareErrorKind::Forged, message));
             }
             ServiceError::Integrity(format!("the keyring can't be unlocked: {error}"))
         })
@@ -199,9 +211,9 @@ impl RootKeyService {
         request_id: RequestId,
         reason: Text,
     ) -> Result<Changed, ServiceError> {
-        let done = self.change(permit, request_id, CommandBody::Seal { reason }).await?;
+        let change = self.change(permit, request_id, CommandBody::Seal { reason }).await?;
         refresh_sealing(&self.context, &self.sealing).await?;
-        Ok(done)
+        Ok(change)
     }
 
     /// Unseals a cluster whose root key is not split, by allowing nodes to read the root key from
@@ -215,20 +227,20 @@ impl RootKeyService {
         permit: &Permit,
         request_id: RequestId,
     ) -> Result<Changed, ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         let keyring = query::keyring(self.context.consensus().state_store())?;
         if keyring.is_some_and(|keyring| keyring.shares.is_some()) {
-            // The operator who sealed the cluster expects that only the share holders can unseal
-            // it.
+            // Refuse, because the operator who sealed the cluster expects that only the share
+            // holders can unseal it.
             let message = "the root key is split: servers can only be unsealed with its key shares";
             return Err(ShareError::new(ShareErrorKind::SharesNeeded, message).into());
         }
 
         let SealMark { seals, .. } = SealMark::from(&self.context.state_meta()?);
         let body = CommandBody::Unseal(Unseal { seals, by: UnsealedBy::Order });
-        let done = self.change(permit, request_id, body).await?;
+        let change = self.change(permit, request_id, body).await?;
         refresh_sealing(&self.context, &self.sealing).await?;
-        Ok(done)
+        Ok(change)
     }
 
     pub(crate) async fn change(
@@ -237,15 +249,16 @@ impl RootKeyService {
         request_id: RequestId,
         body: CommandBody,
     ) -> Result<Changed, ServiceError> {
-        let done = self.context.change(permit, request_id, body).await?;
-        self.context.wait_applied(done.position).await?;
-        Ok(done)
+        let change = self.context.change(permit, request_id, body).await?;
+        self.context.wait_applied(change.position).await?;
+        Ok(change)
     }
 }
 
 impl Context {
     /// Returns the check value by which a command proves that its caller has presented `root`. The
-    /// value is public, so the server must derive it from the key itself.
+    /// value is public, so the server must derive it from the key instead of accepting it from the
+    /// caller.
     pub fn root_check_of(&self, root: &RootKey) -> Result<[u8; 32], ServiceError> {
         root.check_value(self.cluster())
             .map_err(|_| ServiceError::Unexpected("a root key has no check value"))

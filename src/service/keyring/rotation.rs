@@ -9,8 +9,8 @@ use holdfast_core::domain::{
     sealed_digest,
 };
 use holdfast_state::{
-    Accepted, CommandBody, KeyRef, Keyring, Rejection, Reseal, ResealedKey, Rotate, SealedKey,
-    query,
+    Accepted, CommandBody, EpochRecord, KeyRef, Keyring, Rejection, Reseal, ResealedKey, Rotate,
+    SealedKey, query,
 };
 
 use super::parts::{epoch_record, keyring_parts};
@@ -76,7 +76,9 @@ impl RootKeyService {
         choice: SuiteChoice,
     ) -> Result<Rotated, ServiceError> {
         let keyring = self.newest_keyring(permit).await?;
-        let (newest, suite) = newest_epoch(&keyring)?;
+        let newest_record = newest_epoch(&keyring)?;
+        let newest = newest_record.epoch;
+        let suite = newest_record.public_key.suite();
         let next = current.max(above).get().checked_add(1).map(Epoch::new);
         if Some(newest) == next && choice.suite.is_none_or(|chosen| chosen == suite) {
             return Ok(Rotated { epoch: newest, suite, changed: false });
@@ -97,12 +99,13 @@ impl RootKeyService {
         self.change(permit, new_request_id(), body).await?;
         refresh_sealing(&self.context, &self.sealing).await?;
 
-        let (epoch, suite) = newest_epoch(&self.keyring()?)?;
-        Ok(Rotated { epoch, suite, changed: true })
+        let keyring = self.keyring()?;
+        let record = newest_epoch(&keyring)?;
+        Ok(Rotated { epoch: record.epoch, suite: record.public_key.suite(), changed: true })
     }
 
     pub(crate) async fn newest_keyring(&self, permit: &Permit) -> Result<Keyring, ServiceError> {
-        self.context.read_permitted(permit, false).await?;
+        self.context.read_barrier_permitted(permit).await?;
         self.keyring()
     }
 
@@ -134,24 +137,27 @@ impl RootKeyService {
         refresh_sealing(&self.context, &self.sealing).await?;
         let decryptor = self.sealing.decryptor()?;
 
-        let last = keyring.epochs.last().ok_or(ServiceError::NotInitialised)?;
+        let last = newest_epoch(&keyring)?;
         if self.sealing.newest_unlocked_epoch() != Some(last.epoch) {
             let reason = format!("epoch {} of the escrow key is not unlocked here", last.epoch);
             return Err(ServiceError::Sealed(reason));
         }
 
         let cluster = self.context.cluster();
-        let to = EscrowPublicKey { cluster, epoch: last.epoch, key: last.public_key.clone() };
-        let batch = self.context.scan(move |view| {
-            let keys = query::sealed_keys(view, after, MAX_SCANNED_KEYS)?;
-            let at_end = keys.len() < MAX_SCANNED_KEYS;
-            Ok(fill_batch(keys, at_end, decryptor.as_ref(), &to))
-        });
-        let ResealBatch { mut step, keys, .. } = batch.await?;
+        let escrow_key =
+            EscrowPublicKey { cluster, epoch: last.epoch, key: last.public_key.clone() };
+        let ResealBatch { mut step, keys, .. } = self
+            .context
+            .scan(move |view| {
+                let keys = query::sealed_keys(view, after, MAX_SCANNED_KEYS)?;
+                let at_end = keys.len() < MAX_SCANNED_KEYS;
+                Ok(fill_batch(keys, at_end, decryptor.as_ref(), &escrow_key))
+            })
+            .await?;
         step.epoch = Some(last.epoch);
 
         if !keys.is_empty() {
-            let sent = u32::try_from(keys.len()).unwrap_or(u32::MAX);
+            let sent_count = u32::try_from(keys.len()).unwrap_or(u32::MAX);
             let body = CommandBody::Reseal(Reseal { epoch: last.epoch, keys });
             let answer = self.context.propose(permit, new_request_id(), body).await?;
             let Accepted::Resealed { count } = answer.accepted else {
@@ -160,27 +166,28 @@ impl RootKeyService {
 
             self.context.wait_applied(answer.position).await?;
             step.resealed = count;
-            step.changed_meanwhile = sent.saturating_sub(count);
+            step.changed_meanwhile = sent_count.saturating_sub(count);
         }
 
         Ok(step)
     }
 }
 
-/// Creates an epoch above all that a restore or a rollback may have lost. Its number is the Unix
-/// time in seconds, because epochs are never created once per second. Agents reject an epoch older
-/// than one that they have seen, and a key encrypted to a lost epoch must not be mistaken for a key
-/// of the new one.
+/// Creates an epoch whose number is above every epoch that a restore or a rollback may have lost.
+/// That is needed because agents reject an epoch older than one that they have seen, and because a
+/// key encrypted to a lost epoch must not be mistaken for a key of the new epoch. The number
+/// follows the Unix time in seconds, which is high enough because epochs are created far less often
+/// than once per second.
 pub fn epoch_after_restore(
     keyring: &Keyring,
     root: &RootKey,
     now: Timestamp,
 ) -> Result<Rotate, CryptoError> {
-    let lost = Epoch::new(u32::try_from(now.as_millis() / 1000).unwrap_or(u32::MAX - 1));
-    next_epoch(keyring, lost, None, root, keyring.cluster)
+    let highest_lost = Epoch::new(u32::try_from(now.as_millis() / 1000).unwrap_or(u32::MAX - 1));
+    next_epoch(keyring, highest_lost, None, root, keyring.cluster)
 }
 
-/// Adds the epoch that a rollback needs, if one does.
+/// Adds a new epoch if a rollback has made that necessary.
 ///
 /// Like a restore, this reads the root key file although the rollback has sealed the cluster, and
 /// discards the key at once. It does not read the file if a person has sealed the cluster.
@@ -195,15 +202,16 @@ pub async fn rotate_after_rollback(
         return Ok(());
     }
 
-    context.read(false).await?;
+    context.read_barrier().await?;
     let state = context.consensus().state_store();
     if query::seal(state)?.is_some_and(|seal| !matches!(seal.sealed_by, Actor::Node(_))) {
         return Err(ServiceError::Sealed("an administrator has sealed the cluster".to_owned()));
     }
 
     let keyring = query::keyring(state)?.ok_or(ServiceError::NotInitialised)?;
-    let rotate = epoch_after_restore(&keyring, &*sealing.root_key().await?, context.now());
-    let rotate = rotate.map_err(epoch_error)?;
+    let root = sealing.root_key().await?;
+    let rotate = epoch_after_restore(&keyring, &root, context.now()).map_err(epoch_error)?;
+    drop(root);
 
     let proposer = context.node_proposer();
     let body = CommandBody::Rotate(rotate);
@@ -233,20 +241,21 @@ fn next_epoch(
     cluster: ClusterId,
 ) -> Result<Rotate, CryptoError> {
     let mut parts = keyring_parts(keyring);
-    let created = parts.next_epoch(above, suite, root, cluster, &mut system_rng())?;
-    parts.epochs.push(created.clone());
+    let epoch = parts.next_epoch(above, suite, root, cluster, &mut system_rng())?;
+    parts.epochs.push(epoch.clone());
+
+    // Unlock only as a test: an epoch that cannot be used must never be proposed.
     drop(UnlockedKeyring::unlock(root, cluster, &parts, &mut system_rng())?);
 
     Ok(Rotate {
         root_check: keyring.root_check,
-        epoch: epoch_record(created),
+        epoch: epoch_record(epoch),
         allow_downgrade: false,
     })
 }
 
-fn newest_epoch(keyring: &Keyring) -> Result<(Epoch, CipherSuite), ServiceError> {
-    let newest = keyring.epochs.last().ok_or(ServiceError::NotInitialised)?;
-    Ok((newest.epoch, newest.public_key.suite()))
+fn newest_epoch(keyring: &Keyring) -> Result<&EpochRecord, ServiceError> {
+    keyring.epochs.last().ok_or(ServiceError::NotInitialised)
 }
 
 /// Re-encrypts keys until the batch fills one log entry.
@@ -254,22 +263,25 @@ fn fill_batch(
     keys: Vec<SealedKey>,
     at_end: bool,
     decryptor: &dyn KeyDecryptor,
-    to: &EscrowPublicKey,
+    escrow_key: &EscrowPublicKey,
 ) -> ResealBatch {
     let mut batch = ResealBatch::default();
-    let last = keys.len();
+    let key_count = keys.len();
     for (number, key) in (1..).zip(keys) {
         batch.step.scanned = batch.step.scanned.saturating_add(1);
-        batch.step.next = Some(key.at).filter(|_| number < last || !at_end);
-        if !is_older(&key, to.epoch) {
+
+        // The cursor follows every scanned key, so that it is correct wherever the loop stops.
+        let is_last_key = at_end && number == key_count;
+        batch.step.next = if is_last_key { None } else { Some(key.at) };
+        if !is_older(&key, escrow_key.epoch) {
             continue;
         }
 
-        match reseal(&key, decryptor, to) {
-            Ok(new) => {
-                let package = new.package.as_ref().map_or(0, Sealed::size);
-                batch.bytes = batch.bytes.saturating_add(new.sealed.size() + package);
-                batch.keys.push(new);
+        match reseal(&key, decryptor, escrow_key) {
+            Ok(resealed_key) => {
+                let package = resealed_key.package.as_ref().map_or(0, Sealed::size);
+                batch.bytes = batch.bytes.saturating_add(resealed_key.sealed.size() + package);
+                batch.keys.push(resealed_key);
             }
             Err(error) => {
                 batch.step.failed = batch.step.failed.saturating_add(1);
@@ -300,10 +312,10 @@ fn is_older(key: &SealedKey, newest: Epoch) -> bool {
 fn reseal(
     key: &SealedKey,
     decryptor: &dyn KeyDecryptor,
-    to: &EscrowPublicKey,
+    escrow_key: &EscrowPublicKey,
 ) -> Result<ResealedKey, CryptoError> {
-    let binding = binding_of(key, to.cluster);
-    let reencrypt = |part, sealed: &Sealed| decryptor.reseal(to, &binding, part, sealed);
+    let binding = binding_of(key, escrow_key.cluster);
+    let reencrypt = |part, sealed: &Sealed| decryptor.reseal(escrow_key, &binding, part, sealed);
     let replaces = sealed_digest(&key.sealed, key.package.as_ref());
 
     let sealed = reencrypt(Part::Key, &key.sealed)?;

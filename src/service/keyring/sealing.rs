@@ -208,9 +208,9 @@ impl Sealing {
         }
     }
 
-    /// Returns why the node cannot unlock what was created since it was unsealed: a newer epoch or,
-    /// because the root key was replaced, the whole keyring after its next restart. Returns `None`
-    /// if there is no such problem.
+    /// Returns why the node cannot unlock something that was created since it was unsealed. That is
+    /// either a newer epoch or, if the root key was replaced, the whole keyring after the node's
+    /// next restart. Returns `None` if there is no problem.
     pub fn unlock_problem(&self) -> Option<String> {
         let newer_keyring = match &*self.state.read() {
             SealState::Sealed(_) => None,
@@ -250,17 +250,20 @@ impl Sealing {
         if let SealState::Unsealed(Unsealed { root: Some(root), .. }) = &*self.state.read() {
             return Ok(Arc::clone(root));
         }
-        self.read_root_key().await.map(Arc::new)
+        let root = self.read_root_key().await?;
+        Ok(Arc::new(root))
     }
 
     /// Returns the root key for `parts`: the one in memory, or the one in the key file if the
     /// cluster's root key has been replaced since.
     async fn root_key_for(&self, parts: &KeyringParts) -> Result<Arc<RootKey>, ServiceError> {
-        let kept = self.root_key().await?;
-        match kept.check(self.cluster, &parts.root_check) {
-            Err(_) if self.unseals_automatically() => self.read_root_key().await.map(Arc::new),
-            Ok(()) | Err(_) => Ok(kept),
+        let root = self.root_key().await?;
+        let is_outdated = root.check(self.cluster, &parts.root_check).is_err();
+        if is_outdated && self.unseals_automatically() {
+            let file_key = self.read_root_key().await?;
+            return Ok(Arc::new(file_key));
         }
+        Ok(root)
     }
 
     /// Returns the root key that wraps `keyring`, provided that this node is unsealed.
@@ -276,8 +279,8 @@ impl Sealing {
 
         // The cluster may have been sealed while the file was read.
         self.decryptor()?;
-        let checked = root.check(self.cluster, &keyring.root_check);
-        checked.map_err(|error| ServiceError::Sealed(error.to_string()))?;
+        root.check(self.cluster, &keyring.root_check)
+            .map_err(|error| ServiceError::Sealed(error.to_string()))?;
         Ok(root)
     }
 
@@ -292,10 +295,14 @@ impl Sealing {
 
         let file = path.to_owned();
         let data_dir = self.data_dir.clone();
-        let load = move || RootKey::load(&file, &data_dir).map_err(std::io::Error::other);
-        let root = self.key_file_reads.run(KEY_FILE_TIMEOUT, load).await;
+        let root = self
+            .key_file_reads
+            .run(KEY_FILE_TIMEOUT, move || {
+                RootKey::load(&file, &data_dir).map_err(std::io::Error::other)
+            })
+            .await;
         self.key_file_failed.store(root.is_err(), Ordering::Relaxed);
-        root.map_err(|error| ServiceError::Sealed(describe(&error, Some(path))))
+        root.map_err(|error| ServiceError::Sealed(describe_error(&error, Some(path))))
     }
 
     /// Discards what `mark` invalidates: the unlocked keys if the cluster is sealed or has been
@@ -335,13 +342,16 @@ impl Sealing {
             Some(keyring) if keyring.shares.is_some() => {
                 self.stay_sealed(keyring, ServiceError::Sealed(reason::UNCONFIRMED.to_owned()))
             }
-            Some(_) => self.seal(
+            Some(_) => self.record_sealed_reason(
                 SealedReason::Unconfirmed(
                     self.with_peer_unseal_hint(reason::UNCONFIRMED.to_owned()),
                 ),
                 keyring,
             ),
-            None => self.seal(SealedReason::Unconfirmed(reason::UNCONFIRMED.to_owned()), None),
+            None => self.record_sealed_reason(
+                SealedReason::Unconfirmed(reason::UNCONFIRMED.to_owned()),
+                None,
+            ),
         }
     }
 
@@ -359,25 +369,28 @@ impl Sealing {
         }
 
         let unlocked = root.and_then(|root| {
-            UnlockedKeyring::unlock(&root, self.cluster, &parts, &mut system_rng())
-                .map_err(|error| ServiceError::Sealed(describe(&error, self.key_file.as_deref())))
+            UnlockedKeyring::unlock(&root, self.cluster, &parts, &mut system_rng()).map_err(
+                |error| ServiceError::Sealed(describe_error(&error, self.key_file.as_deref())),
+            )
         });
         match unlocked {
             Ok(unlocked) => {
                 self.install(unlocked, parts, None, mark.seals);
                 SealChange::Unsealed
             }
-            Err(_) if self.await_command(keyring) => SealChange::None,
-            Err(error) => self.stay_sealed(keyring, error),
+            Err(error) => {
+                let is_waiting = self.await_command(keyring);
+                if is_waiting { SealChange::None } else { self.stay_sealed(keyring, error) }
+            }
         }
     }
 
     /// Returns true if this sealed node waits for a command that has not failed, and sets that as
     /// the reason for being sealed. This is not logged, because it happens at every start.
     fn await_command(&self, keyring: &Keyring) -> bool {
-        let pending = self.command.as_ref().is_some_and(|source| source.problem().is_none());
+        let is_pending = self.command.as_ref().is_some_and(|source| source.problem().is_none());
         match &mut *self.state.write() {
-            SealState::Sealed(reason) if pending && keyring.shares.is_none() => {
+            SealState::Sealed(reason) if is_pending && keyring.shares.is_none() => {
                 *reason = SealedReason::Command;
                 true
             }
@@ -393,15 +406,15 @@ impl Sealing {
     fn has_unlocked_parts(&self, parts: &KeyringParts) -> bool {
         match &*self.state.read() {
             SealState::Unsealed(unsealed) => {
-                unsealed.parts.as_ref().is_none_or(|known| known == parts)
+                unsealed.parts.as_ref().is_none_or(|unlocked_parts| unlocked_parts == parts)
             }
             SealState::Sealed(_) => false,
         }
     }
 
-    /// Installs an unlocked keyring, with the root key if there is no other source for it. A root
-    /// key already in memory is retained only if it wraps this keyring, because an older one would
-    /// take precedence over the key file.
+    /// Installs an unlocked keyring. Pass `root` if the node has no other source for the root key.
+    /// A root key already in memory is retained only if it wraps this keyring, because an outdated
+    /// key in memory would take precedence over the key file.
     pub(crate) fn install(
         &self,
         keyring: UnlockedKeyring,
@@ -410,15 +423,18 @@ impl Sealing {
         seals: u64,
     ) {
         let mut state = self.state.write();
-        let kept = match &*state {
-            SealState::Unsealed(Unsealed { root, .. }) => root.clone(),
-            SealState::Sealed(_) => None,
+        let retained_root = match &*state {
+            SealState::Unsealed(Unsealed { root: Some(old_root), .. })
+                if old_root.check(self.cluster, &parts.root_check).is_ok() =>
+            {
+                Some(Arc::clone(old_root))
+            }
+            SealState::Unsealed(_) | SealState::Sealed(_) => None,
         };
-        let kept = kept.filter(|kept| kept.check(self.cluster, &parts.root_check).is_ok());
 
         let decryptor = Arc::new(keyring);
         let parts = Some(parts);
-        let root = root.or(kept);
+        let root = root.or(retained_root);
         *state = SealState::Unsealed(Unsealed {
             decryptor,
             parts,
@@ -433,13 +449,15 @@ impl Sealing {
         *self.progress.lock() = None;
     }
 
-    /// Checks whether the key file holds the current root key while this node has that key from
-    /// another source: another server, or `holdfast root-key rekey --key-file`, which runs before
-    /// the new file is installed. If the file is valid, the copy in memory is dropped. If not, the
-    /// next start may find no source for the root key. A file that the key was read from is
-    /// re-checked only if `thorough` is set or its last read failed.
+    /// Checks whether the key file holds the current root key. This matters while the node has that
+    /// key from another source: from another server, or from `holdfast root-key rekey --key-file`,
+    /// which runs before the new file is installed. If the file is valid, the copy in memory is
+    /// dropped. Otherwise the problem is recorded, because the next start may find no source for
+    /// the root key. If the key was read from the file, the file is checked again only if
+    /// `thorough` is set or the last read failed.
     async fn verify_key_file(&self, keyring: &Keyring, thorough: bool) {
-        // After a rekey from shares to a file, a node without any source needs a file too.
+        // A node with no configured source needs a file too. That happens after a rekey from shares
+        // to a file.
         let needs_file = self.key_file.is_some() || (self.command.is_none() && !self.asks_peers);
         // A key file is of no use if the root key is split.
         if !needs_file || keyring.shares.is_some() {
@@ -447,33 +465,39 @@ impl Sealing {
         }
 
         let thorough = thorough || self.key_file_failed.load(Ordering::Relaxed);
-        let kept = match &*self.state.read() {
-            SealState::Unsealed(Unsealed { root, key_file_problem: useless_file, .. })
-                if thorough || root.is_some() || useless_file.is_some() =>
+        let root_in_memory = match &*self.state.read() {
+            SealState::Unsealed(Unsealed { root, key_file_problem, .. })
+                if thorough || root.is_some() || key_file_problem.is_some() =>
             {
                 root.clone()
             }
             SealState::Unsealed(_) | SealState::Sealed(_) => return,
         };
 
-        let problem = self.read_root_key().await.and_then(|file_key| {
-            file_key
+        let problem = match self.read_root_key().await {
+            Ok(file_key) => file_key
                 .check(self.cluster, &keyring.root_check)
-                .map_err(|error| ServiceError::Sealed(describe(&error, self.key_file.as_deref())))
-        });
-        let problem = problem.err().map(|error| match error {
-            ServiceError::Sealed(reason) => reason,
-            other => other.to_string(),
-        });
+                .err()
+                .map(|error| describe_error(&error, self.key_file.as_deref())),
+            Err(ServiceError::Sealed(reason)) => Some(reason),
+            Err(other) => Some(other.to_string()),
+        };
 
         let SealState::Unsealed(unsealed) = &mut *self.state.write() else { return };
-        // The result does not apply to a keyring that was unlocked while the file was read.
+        // If a keyring with another root key was unlocked while the file was read, the result is
+        // outdated.
         if unsealed.parts.as_ref().is_some_and(|parts| parts.root_check != keyring.root_check) {
             return;
         }
 
-        if problem.is_none() {
-            drop(unsealed.root.take_if(|root| kept.is_some_and(|kept| Arc::ptr_eq(root, &kept))));
+        // The file is valid, so drop the root key in memory, unless it was replaced during the
+        // read.
+        if problem.is_none()
+            && let Some(old_root) = &root_in_memory
+            && let Some(root) = &unsealed.root
+            && Arc::ptr_eq(root, old_root)
+        {
+            unsealed.root = None;
         }
         unsealed.key_file_problem = problem;
     }
@@ -522,7 +546,10 @@ impl Sealing {
             (_, other) => other.to_string(),
         };
 
-        self.seal(SealedReason::Other(self.with_peer_unseal_hint(reason)), Some(keyring))
+        self.record_sealed_reason(
+            SealedReason::Other(self.with_peer_unseal_hint(reason)),
+            Some(keyring),
+        )
     }
 
     fn with_peer_unseal_hint(&self, reason: String) -> String {
@@ -537,13 +564,13 @@ impl Sealing {
 
     /// Records why `keyring` cannot be unlocked. An older unlocked keyring is kept, because it
     /// still decrypts all keys except those of the new epochs.
-    fn seal(&self, reason: SealedReason, keyring: Option<&Keyring>) -> SealChange {
+    fn record_sealed_reason(&self, reason: SealedReason, keyring: Option<&Keyring>) -> SealChange {
         let mut state = self.state.write();
         let text = reason.to_string();
 
         if let SealState::Unsealed(unsealed) = &mut *state {
-            // Another task may have unlocked this keyring since the caller's attempt. Nothing would
-            // clear a problem that was recorded now.
+            // Another task may have unlocked this keyring since the caller's attempt. Record no
+            // problem in that case, because nothing would ever clear it.
             if keyring.is_some_and(|keyring| unsealed.parts == Some(keyring_parts(keyring))) {
                 return SealChange::None;
             }
@@ -553,7 +580,7 @@ impl Sealing {
         }
 
         match &mut *state {
-            SealState::Sealed(known) if *known == reason => SealChange::None,
+            SealState::Sealed(old_reason) if *old_reason == reason => SealChange::None,
             SealState::Unsealed(unsealed) if unsealed.unlock_problem.as_ref() == Some(&text) => {
                 SealChange::None
             }
@@ -570,7 +597,7 @@ impl Sealing {
 }
 
 /// Formats an error on one line, with its causes and the file that it concerns.
-fn describe(error: &dyn std::error::Error, file: Option<&Path>) -> String {
+fn describe_error(error: &dyn std::error::Error, file: Option<&Path>) -> String {
     let text = with_causes(error);
     match file.map(|path| path.display().to_string()) {
         Some(path) if !text.contains(&path) => format!("{path}: {text}"),

@@ -155,7 +155,7 @@ impl Context {
 
         let (test, failed) = test.await?;
         *self.undecryptable_keys.lock() = failed.into_iter().take(MAX_RETESTED_KEYS).collect();
-        self.counters().self_tested(&test);
+        self.counters().record_self_test(&test);
         Ok(Some(test))
     }
 }

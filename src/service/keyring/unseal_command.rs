@@ -79,9 +79,10 @@ impl UnsealCommand {
     /// Fails if the command cannot be started, fails, takes more than 30 seconds, or prints
     /// anything else than a root key.
     pub async fn run(&self) -> Result<RootKey, UnsealCommandError> {
-        let ended = tokio::time::timeout(self.timeout, self.run_to_end()).await;
-        let ended = ended.unwrap_or(Err(Fault::Timeout(self.timeout)));
-        ended.map_err(|fault| UnsealCommandError { program: self.program.clone(), fault })
+        tokio::time::timeout(self.timeout, self.run_to_end())
+            .await
+            .unwrap_or(Err(Fault::Timeout(self.timeout)))
+            .map_err(|fault| UnsealCommandError { program: self.program.clone(), fault })
     }
 
     async fn start(&self) -> io::Result<ProcessGroup> {
@@ -90,25 +91,19 @@ impl UnsealCommand {
 
         let program = self.program.clone();
         let runtime = Handle::current();
-        let spawn = move || {
-            // A child that hangs in `exec` keeps the server's ports and locks, even after the
-            // server has exited. This call hangs in its place. Any error is left to `exec`.
-            drop(std::fs::File::open(program));
-            let _runtime = runtime.enter();
-            command.process_group(0).spawn().map(ProcessGroup)
-        };
-        self.runs.run(START_TIMEOUT, spawn).await
+        self.runs.run(START_TIMEOUT, move || spawn_group(command, &program, &runtime)).await
     }
 
     /// Waits until a child has exited, without reaping it, so that its group can still be killed.
     async fn wait_for_exit(&self, child: Option<Pid>) -> io::Result<()> {
         let Some(child) = child else { return Ok(()) };
-        let wait = move || {
-            let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-            retry_on_intr(|| waitid(WaitId::Pid(child), options))?;
-            Ok(())
-        };
-        self.runs.run(Duration::MAX, wait).await
+        self.runs
+            .run(Duration::MAX, move || {
+                let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+                retry_on_intr(|| waitid(WaitId::Pid(child), options))?;
+                Ok(())
+            })
+            .await
     }
 
     async fn run_to_end(&self) -> Result<RootKey, Fault> {
@@ -117,14 +112,17 @@ impl UnsealCommand {
         let mut stderr = Output::new();
 
         {
-            let out = stdout.read(group.0.stdout.take());
-            let err = stderr.read(group.0.stderr.take());
-            let mut reading = pin!(async { tokio::try_join!(out, err).map(drop) });
+            let stdout_read = stdout.read(group.0.stdout.take());
+            let stderr_read = stderr.read(group.0.stderr.take());
+            let mut reading = pin!(async {
+                tokio::try_join!(stdout_read, stderr_read)?;
+                Ok::<(), io::Error>(())
+            });
             let mut exit = pin!(self.wait_for_exit(group.leader()));
             tokio::select! {
-                read = &mut reading => read.and(exit.await)?,
-                exited = &mut exit => {
-                    exited?;
+                read_result = &mut reading => read_result.and(exit.await)?,
+                exit_result = &mut exit => {
+                    exit_result?;
                     tokio::time::timeout(OUTPUT_GRACE_PERIOD, reading).await.unwrap_or(Ok(()))?;
                 }
             }
@@ -136,16 +134,28 @@ impl UnsealCommand {
         let stderr = stderr.complete();
 
         if !status.success() {
-            // A part of the output might end in the middle of a secret, which is then too short to
-            // be redacted.
-            let too_long = || format!("its error output exceeds {MAX_OUTPUT_BYTES} bytes");
-            let stderr = stderr.map_or_else(too_long, quote);
+            // Quote the error output only if it is complete. A truncated output might end in the
+            // middle of a secret, and the remaining part could be too short to be redacted.
+            let stderr = match stderr {
+                Some(stderr) => redact_and_quote(stderr),
+                None => format!("its error output exceeds {MAX_OUTPUT_BYTES} bytes"),
+            };
             return Err(Fault::Failed { status, stderr });
         }
 
-        let text = stdout.and_then(|stdout| str::from_utf8(stdout).ok());
-        RootKey::parse(text.unwrap_or_default()).map_err(Fault::Output)
+        let text = stdout.and_then(|stdout| str::from_utf8(stdout).ok()).unwrap_or_default();
+        RootKey::parse(text).map_err(Fault::Output)
     }
+}
+
+/// Starts `command`, whose program is `program`, as the leader of a new process group.
+fn spawn_group(mut command: Command, program: &str, runtime: &Handle) -> io::Result<ProcessGroup> {
+    // Open the program first, so that a file system that hangs blocks this thread instead of the
+    // child. A child that hangs in `exec` would keep the server's ports and locks, even after the
+    // server has exited. An error is ignored here, because `exec` reports it.
+    drop(std::fs::File::open(program));
+    let _runtime = runtime.enter();
+    command.process_group(0).spawn().map(ProcessGroup)
 }
 
 /// A child that leads a process group. The group is killed on drop, unless the child has been
@@ -158,8 +168,8 @@ impl ProcessGroup {
     }
 
     fn kill(&self) {
-        let killed = self.leader().map(|leader| kill_process_group(leader, Signal::KILL));
-        if let Some(Err(error)) = killed {
+        let Some(leader) = self.leader() else { return };
+        if let Err(error) = kill_process_group(leader, Signal::KILL) {
             tracing::debug!(%error, "the processes of auto_unseal_command were not killed");
         }
     }
@@ -183,9 +193,12 @@ impl Output {
     /// Reads a pipe to its end. If the future is dropped, the bytes that were read are kept.
     async fn read(&mut self, pipe: Option<impl AsyncRead + Unpin>) -> io::Result<()> {
         let mut pipe = pipe.ok_or_else(|| io::Error::other("the pipe is missing"))?;
+
+        // Keep one byte more than the limit, so that `complete` can detect a longer output.
         let mut start = (&mut pipe).take(MAX_OUTPUT_BYTES as u64 + 1);
         while start.read_buf(&mut *self.0).await? > 0 {}
-        tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await.map(drop)
+        tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await?;
+        Ok(())
     }
 
     /// Returns the output, or `None` if it exceeds [`MAX_OUTPUT_BYTES`].
@@ -196,7 +209,7 @@ impl Output {
 
 /// Returns the end of a program's error output on one line, without anything that looks like a key
 /// or a ciphertext. A shell script that is traced with `set -x` prints both.
-fn quote(stderr: &[u8]) -> String {
+fn redact_and_quote(stderr: &[u8]) -> String {
     let is_encoded = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/=".contains(byte);
     let mut redacted = Vec::new();
     for run in stderr.chunk_by(|left, right| is_encoded(left) && is_encoded(right)) {
@@ -204,8 +217,11 @@ fn quote(stderr: &[u8]) -> String {
     }
 
     let text = String::from_utf8_lossy(&redacted);
-    let words = text.split(|c: char| c.is_whitespace() || c.is_control());
-    let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
+    let line = text
+        .split(|c: char| c.is_whitespace() || c.is_control())
+        .filter(|word| !word.is_empty())
+        .collect::<Vec<_>>()
+        .join(" ");
     if line.is_empty() {
         return "it printed no reason".to_owned();
     }

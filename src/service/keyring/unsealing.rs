@@ -22,9 +22,15 @@ pub(crate) struct CollectedShares {
     /// The cluster's seal count when the first key share was submitted. The shares expire if it
     /// changes.
     seals: u64,
-    /// The received key shares by number, each with the id of the request that submitted it.
-    shares: BTreeMap<u8, (Share, RequestId)>,
+    /// The received key shares by number.
+    shares: BTreeMap<u8, SubmittedShare>,
     last: Instant,
+}
+
+/// A key share, with the id of the request that submitted it.
+struct SubmittedShare {
+    share: Share,
+    request_id: RequestId,
 }
 
 /// The result of submitting a share of the root key: more are needed, or the key was combined.
@@ -76,11 +82,8 @@ impl Sealing {
         expected: ExpectedShares,
     ) -> Result<ShareStep, ShareError> {
         let mut slot = self.progress.lock();
-        let is_current = |collected: &CollectedShares| {
-            collected.set == expected.set && !collected.is_expired(expected.seals)
-        };
         let progress = match &mut *slot {
-            Some(collected) if is_current(collected) => collected,
+            Some(collected) if collected.is_current(expected) => collected,
             other => other.insert(CollectedShares {
                 set: expected.set,
                 seals: expected.seals,
@@ -91,9 +94,10 @@ impl Sealing {
 
         let number = share.label().number;
         match progress.shares.get(&number) {
-            Some((_, known)) if *known == request_id => {}
-            // The threshold is reached but the node is still sealed, so the unsealing could not be
-            // audited. Accept the duplicate, because its holder may be the only one still present.
+            Some(submitted) if submitted.request_id == request_id => {}
+            // The threshold is reached but the node is still sealed, so the earlier attempt to
+            // audit the unsealing has failed. Accept the duplicate share as a retry, because its
+            // holder may be the only share holder who is still present.
             Some(_) if progress.given() >= expected.set.threshold() => {}
             Some(_) => {
                 let message = format!(
@@ -104,7 +108,7 @@ impl Sealing {
                 return Err(ShareError::new(ShareErrorKind::Repeated, message));
             }
             None => {
-                progress.shares.insert(number, (share, request_id));
+                progress.shares.insert(number, SubmittedShare { share, request_id });
             }
         }
         progress.last = Instant::now();
@@ -124,12 +128,16 @@ impl CollectedShares {
         u8::try_from(self.shares.len()).unwrap_or(u8::MAX)
     }
 
+    fn is_current(&self, expected: ExpectedShares) -> bool {
+        self.set == expected.set && !self.is_expired(expected.seals)
+    }
+
     fn is_expired(&self, seals: u64) -> bool {
         self.seals != seals || self.last.elapsed() > KEY_SHARE_TTL
     }
 
     fn combine(&self) -> Result<ShareStep, CryptoError> {
-        let shares: Vec<&Share> = self.shares.values().map(|(share, _)| share).collect();
+        let shares: Vec<&Share> = self.shares.values().map(|submitted| &submitted.share).collect();
         let root = Share::combine(&shares)?;
         Ok(ShareStep::Enough(Arc::new(root), self.shares.keys().copied().collect()))
     }

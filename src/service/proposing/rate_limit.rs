@@ -2,8 +2,8 @@
 //! and on the work that one device may cause.
 //!
 //! Keys and audit records are kept for years, so a single certificate could otherwise fill the
-//! disks of all servers. Each server counts independently and only since it started: the limit
-//! protects disk space, not secrets, and costs no Raft log entry.
+//! disks of all servers. Each server counts independently and only since it started, which needs no
+//! Raft log entry. That is precise enough, because the limit protects disk space and not secrets.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,8 +26,9 @@ pub(crate) enum RateLimitKey {
     /// Charges the rate limit of a device, which authenticated with its certificate or is
     /// enrolling.
     Device(DeviceId),
-    /// Charges a device's rate limit for the audit records of its accepted reports. It is separate,
-    /// so that the volumes of a reinstalled file server do not use up the records for their keys.
+    /// Charges a device's rate limit for the audit records of its accepted reports. This limit is
+    /// separate, so that the reports about the many volumes of a reinstalled file server do not use
+    /// up the capacity for escrowing their keys.
     ReportRecords(DeviceId),
     /// Charges the rate limit of an enrolment token, for an enrolment that will be rejected.
     Token(TokenId),
@@ -146,8 +147,9 @@ impl RateLimiter {
         })
     }
 
-    /// Implements [`Self::schedule`] without counting a refusal. A call waits only for its first
-    /// unit, and later calls wait for the rest, so that no call is too large for the budget.
+    /// Implements [`Self::schedule`] without counting a refusal. A call waits only until its first
+    /// unit is available. Its remaining units delay later calls instead, so that no call is too
+    /// large for the budget.
     fn charge(
         &self,
         source: RateLimitKey,
@@ -156,12 +158,17 @@ impl RateLimiter {
     ) -> Result<Duration, Duration> {
         let now = Instant::now();
         let mut state = self.state.lock();
+
+        // Sweep only when the map has doubled since the last sweep, so that the average cost per
+        // call stays constant.
         if state.full_at.len() >= state.evict_at_len.max(MIN_ENTRIES_FOR_EVICTION) {
-            state.full_at.retain(|_, at| *at > now);
+            state.full_at.retain(|_, full_at| *full_at > now);
             state.evict_at_len = state.full_at.len().saturating_mul(2);
         }
 
         let full_at = state.full_at.get(&source).copied().unwrap_or(now).max(now);
+
+        // The burst allows `full_at` to be up to `window` ahead of now. Any excess is the wait.
         let wait = (full_at + self.interval).duration_since(now).saturating_sub(self.window);
         if wait > max_delay {
             return Err(wait);
@@ -205,10 +212,10 @@ impl Reservation<'_> {
 
     /// Changes the charge to `units`, even if that exceeds the source's budget.
     pub(crate) fn resize(&mut self, units: u64) {
-        let charged = std::mem::replace(&mut self.units, units);
+        let previous_units = std::mem::replace(&mut self.units, units);
         if let Some(full_at) = self.limiter.state.lock().full_at.get_mut(&self.source) {
             *full_at += self.limiter.refill_time(units);
-            *full_at -= self.limiter.refill_time(charged);
+            *full_at -= self.limiter.refill_time(previous_units);
         }
     }
 }

@@ -12,11 +12,16 @@ use super::rate_limit::{RateLimitKey, RateLimiter, Reservation};
 pub(crate) struct Reservations<'a> {
     record: Option<Reservation<'a>>,
     report: Option<Reservation<'a>>,
-    /// The key and limiter that are charged if the command repeats an escrow that is already
-    /// stored.
-    repeats: Option<(RateLimitKey, &'a RateLimiter)>,
+    /// The budget that is charged if the command repeats an escrow that is already stored.
+    repeats: Option<Budget<'a>>,
     /// The audit records that an accepted report may append.
     report_records: Option<Reservation<'a>>,
+}
+
+/// The budget of one source in one rate limiter.
+struct Budget<'a> {
+    source: RateLimitKey,
+    limiter: &'a RateLimiter,
 }
 
 impl<'a> Reservations<'a> {
@@ -32,16 +37,17 @@ impl<'a> Reservations<'a> {
         reports: &'a RateLimiter,
         body: &CommandBody,
     ) -> Result<Self, Duration> {
-        let mut reserved = Self {
-            record: Some(records.reserve(source.clone())?),
-            repeats: Some((source.clone(), reports)),
+        let record = records.reserve(source.clone())?;
+        let mut reservations = Self {
+            record: Some(record),
+            repeats: Some(Budget { source: source.clone(), limiter: reports }),
             ..Self::default()
         };
-        let CommandBody::ReportCompliance(report) = body else { return Ok(reserved) };
+        let CommandBody::ReportCompliance(report) = body else { return Ok(reservations) };
 
         let report_records = match reports.reserve(source) {
             Ok(reservation) => {
-                reserved.report = Some(reservation);
+                reservations.report = Some(reservation);
                 records.reserve(RateLimitKey::ReportRecords(report.device))
             }
             Err(wait) => Err(wait),
@@ -50,17 +56,24 @@ impl<'a> Reservations<'a> {
         match report_records {
             Ok(mut reservation) => {
                 reservation.resize(report.volumes.len() as u64);
-                Ok(Self { report_records: Some(reservation), ..reserved })
+                Ok(Self { report_records: Some(reservation), ..reservations })
             }
             Err(wait) => {
-                reserved.record.into_iter().chain(reserved.report).for_each(Reservation::refund);
+                // The command is not proposed, so refund the reservations that have already
+                // succeeded.
+                for reservation in [reservations.record, reservations.report].into_iter().flatten()
+                {
+                    reservation.refund();
+                }
                 Err(wait)
             }
         }
     }
 
-    /// Replaces the reservations with what the command has used. An unknown outcome costs one
-    /// record, so that an outage does not use up the budget of a device with many volumes.
+    /// Adjusts the reservations to what the command has actually used, and refunds the rest. If the
+    /// outcome is unknown, the reservations for one record and one report are kept, but the
+    /// per-volume records are refunded. Otherwise an outage would use up the budget of a device
+    /// with many volumes.
     pub(crate) fn charge_outcome(self, applied: &Result<Applied, RaftError>) {
         let (no_record, no_report) = match applied {
             Ok(applied) => (self.adds_no_record(applied), applied.outcome.is_err()),
@@ -70,33 +83,40 @@ impl<'a> Reservations<'a> {
             }
         };
 
-        if let Some(record) = self.record.filter(|_| no_record) {
+        if no_record && let Some(record) = self.record {
             record.refund();
         }
-        if let Some(report) = self.report.filter(|_| no_report) {
+        if no_report && let Some(report) = self.report {
             report.refund();
         }
 
         if let Some(mut report_records) = self.report_records {
-            report_records.resize(match applied {
+            let appended_records = match applied {
                 Ok(Applied { outcome: Ok(_), audit_records, .. }) => *audit_records,
                 Ok(_) | Err(_) => 0,
-            });
+            };
+            report_records.resize(appended_records);
         }
     }
 
     /// Returns true if a device's command was accepted without adding a record: a report replaces
-    /// the previous report, and a repeated escrow returns its original receipt. Like a report, a
-    /// repeated escrow still occupies an entry in the request deduplication table, so it is charged
-    /// as a report.
+    /// the previous report, and a repeated escrow returns its original receipt. A repeated escrow
+    /// still occupies an entry in the request deduplication table, so this function charges it to
+    /// the report budget. If that budget is exhausted, the result is false, and the escrow costs a
+    /// record instead.
     fn adds_no_record(&self, applied: &Applied) -> bool {
         match &applied.outcome {
             Ok(Accepted::Reported { .. }) => true,
             Ok(Accepted::Escrowed(receipt)) => {
-                receipt.position != applied.position
-                    && self.repeats.as_ref().is_none_or(|(source, reports)| {
-                        reports.reserve_uncounted(source.clone()).is_ok()
-                    })
+                // A receipt with this entry's position is new. A repeated escrow has an earlier
+                // position.
+                if receipt.position == applied.position {
+                    return false;
+                }
+                let Some(budget) = &self.repeats else { return true };
+
+                let reservation = budget.limiter.reserve_uncounted(budget.source.clone());
+                reservation.is_ok()
             }
             _ => false,
         }

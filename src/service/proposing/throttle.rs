@@ -1,8 +1,9 @@
 //! The limit on the work that one device may cause.
 //!
 //! Commands are applied one at a time, so one device's expensive commands delay every disclosure.
-//! Their cost grows with the volumes and key ids in the request and in the device's stored record.
-//! The sizes of both are known before either is decoded.
+//! The cost of a command grows with the number of volumes and key ids in the request and in the
+//! device's stored record. The cost is estimated from the sizes of the request and the record,
+//! which are known without decoding them.
 
 use std::net::IpAddr;
 
@@ -34,11 +35,13 @@ impl Context {
         let work_kib = size_kib as u64 + u64::from(limits::DEVICE_WORK_PER_CALL_KIB);
 
         let source = RateLimitKey::Device(device);
-        let scheduled = self.work_limiter.schedule(source, work_kib, limits::MAX_DEVICE_CALL_DELAY);
-        let delay = scheduled.map_err(|wait| {
-            self.count_denied((&Actor::Agent(device), address), OPERATION, TOO_MANY_RECORDS);
-            ServiceError::TooManyRecords { wait }
-        })?;
+        let delay = self
+            .work_limiter
+            .schedule(source, work_kib, limits::MAX_DEVICE_CALL_DELAY)
+            .map_err(|wait| {
+                self.count_denied((&Actor::Agent(device), address), OPERATION, TOO_MANY_RECORDS);
+                ServiceError::TooManyRecords { wait }
+            })?;
 
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;

@@ -10,7 +10,7 @@ use holdfast_state::{CommandBody, EraseUser, Erasure, ErasureStage, Rejection, q
 use crate::context::new_request_id;
 use crate::{Changed, Context, ServiceError};
 
-/// An erasure, and why it is not running if it has not finished.
+/// An erasure and its progress, which shows why an unfinished erasure is not running.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ErasureStatus {
     pub erasure: Erasure,
@@ -27,23 +27,31 @@ impl Context {
     ///
     /// # Errors
     /// Returns [`ServiceError::ChangePending`] for an accepted request. An unknown user is refused
-    /// without an audit record, which would be the first record of that name.
+    /// without an audit record, because that record would add the user's name to a log that does
+    /// not contain it yet.
     pub async fn erase_user(
         &self,
         permit: &Permit,
         request_id: RequestId,
         erase: EraseUser,
     ) -> Result<Changed, ServiceError> {
-        let EraseUser { person: named, reason } = erase;
-        let read = self.read_linearizable(permit, move |view| {
-            let person = query::with_known_logins(view, named.clone())?;
-            // A login that has the account is evidence enough that the account exists.
-            let is_known = named.logins.is_empty() && !person.logins.is_empty();
-            let known = if is_known { Ok(()) } else { query::check_person_is_known(view, &named)? };
-            Ok(known.map(|()| person))
-        });
+        let EraseUser { person: named_person, reason } = erase;
+        let person = self
+            .read_linearizable(permit, move |view| {
+                let person = query::with_known_logins(view, named_person.clone())?;
+                // If the request names no login but a known login has the account, the account
+                // evidently exists and needs no further check.
+                let is_known = named_person.logins.is_empty() && !person.logins.is_empty();
+                if !is_known
+                    && let Err(rejection) = query::check_person_is_known(view, &named_person)?
+                {
+                    return Ok(Err(rejection));
+                }
+                Ok(Ok(person))
+            })
+            .await??;
 
-        let erase = EraseUser { person: read.await??, reason };
+        let erase = EraseUser { person, reason };
         erase.check()?;
         self.change(permit, request_id, CommandBody::EraseUser(erase)).await
     }
@@ -58,35 +66,47 @@ impl Context {
         permit: &Permit,
         change: u64,
     ) -> Result<BTreeMap<AuditAction, ErasureCount>, ServiceError> {
-        let read = self.read_linearizable(permit, move |view| {
-            let next = query::pending_changes(view, change.saturating_sub(1), 1)?.pop();
-            match next.filter(|next| next.id == change).map(|pending| pending.command.body) {
-                Some(CommandBody::EraseUser(erase)) => {
-                    query::preview_erasure(view, &erase.person).map(Some)
+        let preview = self
+            .read_linearizable(permit, move |view| {
+                // Read the first pending change after `change - 1`. It is `change` if that is
+                // pending.
+                if let Some(pending) =
+                    query::pending_changes(view, change.saturating_sub(1), 1)?.pop()
+                    && pending.id == change
+                    && let CommandBody::EraseUser(erase) = &pending.command.body
+                {
+                    return query::preview_erasure(view, &erase.person).map(Some);
                 }
-                _ => Ok(None),
-            }
-        });
-        Ok(read.await?.ok_or(Rejection::UnknownChange(change))?)
+                Ok(None)
+            })
+            .await?;
+        Ok(preview.ok_or(Rejection::UnknownChange(change))?)
     }
 
     /// Returns the stored erasures, oldest first.
     pub async fn erasures(&self, permit: &Permit) -> Result<Vec<ErasureStatus>, ServiceError> {
-        let read = self.read_linearizable(permit, |view| {
-            Ok((query::due_erasure(view, &query::feeds(view)?)?, query::erasures(view)?))
-        });
-        let (due, erasures) = read.await?;
+        let (due, erasures) = self
+            .read_linearizable(permit, |view| {
+                let feeds = query::feeds(view)?;
+                Ok((query::due_erasure(view, &feeds)?, query::erasures(view)?))
+            })
+            .await?;
 
-        let oldest = erasures.iter().find(|erasure| erasure.stage != ErasureStage::Finished);
-        let due = due.map(|erasure| erasure.number);
-        let oldest = oldest.map(|erasure| erasure.number);
+        let due_number = due.map(|erasure| erasure.number);
+        let oldest_unfinished = erasures
+            .iter()
+            .find(|erasure| erasure.stage != ErasureStage::Finished)
+            .map(|erasure| erasure.number);
 
-        let status = |erasure: Erasure| ErasureStatus {
-            is_queued: oldest.is_some_and(|oldest| oldest < erasure.number),
-            is_running: due.is_some_and(|due| due <= erasure.number),
-            erasure,
-        };
-        Ok(erasures.into_iter().map(status).collect())
+        let statuses = erasures
+            .into_iter()
+            .map(|erasure| ErasureStatus {
+                is_queued: oldest_unfinished.is_some_and(|oldest| oldest < erasure.number),
+                is_running: due_number.is_some_and(|due| due <= erasure.number),
+                erasure,
+            })
+            .collect();
+        Ok(statuses)
     }
 
     /// Proposes the next step of an erasure, if one is due and this node is the leader. Returns
@@ -99,7 +119,8 @@ impl Context {
             return Ok(false);
         }
 
-        // No record is erased before it has arrived at every destination.
+        // An audit record may be erased only after it has been forwarded to every destination, so
+        // the feeds decide whether a step is due.
         let view = self.consensus().state_store();
         let feeds = query::feeds(view)?;
         if query::due_erasure(view, &feeds)?.is_none() {
@@ -107,6 +128,7 @@ impl Context {
         }
 
         let body = CommandBody::ContinueErasure { feeds };
-        self.propose_as(self.node_proposer(), new_request_id(), body).await.map(|_| true)
+        self.propose_as(self.node_proposer(), new_request_id(), body).await?;
+        Ok(true)
     }
 }

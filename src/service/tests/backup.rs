@@ -33,7 +33,7 @@ async fn server_that_was_unsealed_once_writes_backups_while_sealed() {
             continue;
         }
 
-        let pieces = bench.backup.take(&key.unwrap()).await.unwrap();
+        let pieces = bench.backup.take_backup(&key.unwrap()).await.unwrap();
         let file = pieces.collect::<Result<Vec<_>, _>>().unwrap().concat();
 
         let mut rest = file.as_slice();

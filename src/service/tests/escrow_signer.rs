@@ -39,7 +39,7 @@ fn escrow_key(bench: &Bench) -> SignedEscrowKey {
 /// Returns true if a device that trusts `ca` accepts the escrow key.
 fn is_accepted(key: &SignedEscrowKey, ca: &TestCa) -> bool {
     let verifier = StatementVerifier::new(key.key.cluster, ca.authority());
-    verifier.escrow_key(&key.key, &key.signer_chain, &key.signature, now()).is_ok()
+    verifier.verify_escrow_key(&key.key, &key.signer_chain, &key.signature, now()).is_ok()
 }
 
 /// Makes the node trust `ca` in addition to the old CA, as if its CA file had changed.

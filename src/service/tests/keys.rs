@@ -20,7 +20,9 @@ async fn the_escrow_key_is_signed_by_the_signer_that_agents_trust() {
     let signed = bench.escrow.escrow_key(&permit).unwrap();
 
     let verifier = StatementVerifier::new(CLUSTER, bench.ca.authority());
-    verifier.escrow_key(&signed.key, &signed.signer_chain, &signed.signature, now()).unwrap();
+    verifier
+        .verify_escrow_key(&signed.key, &signed.signer_chain, &signed.signature, now())
+        .unwrap();
 }
 
 #[tokio::test]
@@ -47,12 +49,12 @@ async fn escrow_receipt_verifies_and_a_retry_returns_the_same_fields() {
 
     let verifier = StatementVerifier::new(CLUSTER, bench.ca.authority());
     let chain = &receipt.signer_chain;
-    verifier.receipt(&fields, NodeId::new(1), chain, &receipt.signature, now()).unwrap();
+    verifier.verify_receipt(&fields, NodeId::new(1), chain, &receipt.signature, now()).unwrap();
 
     // The receipt's content is the same, but it is signed again.
     let again = bench.escrow.escrow(&permit, request(10), escrow).await.unwrap();
     assert_eq!((again.body, &again.signer_chain), (receipt.body, chain));
-    verifier.receipt(&fields, NodeId::new(1), chain, &again.signature, now()).unwrap();
+    verifier.verify_receipt(&fields, NodeId::new(1), chain, &again.signature, now()).unwrap();
 }
 
 #[tokio::test]
@@ -191,7 +193,7 @@ async fn audit_head_is_signed_with_or_without_a_quorum() {
             checkpoint.unwrap();
         assert_eq!((cluster, node, facts.head), (CLUSTER, NodeId::new(1), head.audit));
         assert!(facts.head.sequence > 0 && facts.index > 0);
-        verifier.checkpoint(&facts, node, &signer_chain, &signature, now()).unwrap();
+        verifier.verify_checkpoint(&facts, node, &signer_chain, &signature, now()).unwrap();
 
         *bench.staged().log.lock() = Log::NoLeader;
     }

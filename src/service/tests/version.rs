@@ -7,12 +7,14 @@ use holdfast_core::domain::NodeId;
 use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_state::{CommandBody, StateVersion};
 
-use crate::ServiceError;
 use crate::testing::*;
+use crate::{FinishedUpgrade, ServiceError};
 
 const NEXT: StateVersion = StateVersion::NEWEST.next();
+const RAISED: FinishedUpgrade = FinishedUpgrade { changed: true, version: NEXT };
+const UNCHANGED: FinishedUpgrade = FinishedUpgrade { changed: false, version: NEXT };
 
-async fn finish(bench: &Bench, n: u8) -> Result<(bool, StateVersion), ServiceError> {
+async fn finish(bench: &Bench, n: u8) -> Result<FinishedUpgrade, ServiceError> {
     let permit = bench.permit(&alice(), Operation::FinishUpgrade).unwrap();
     bench.cluster.finish_upgrade(&permit, request(n)).await
 }
@@ -35,7 +37,7 @@ async fn leader_refuses_to_raise_the_version_beyond_its_own() {
 async fn new_cluster_has_no_upgrade_to_finish() {
     let bench = Bench::empty(true).await.supporting(NEXT).await;
     bench.init().await.unwrap();
-    assert_eq!(finish(&bench, 200).await.unwrap(), (false, NEXT));
+    assert_eq!(finish(&bench, 200).await.unwrap(), UNCHANGED);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,7 +51,7 @@ async fn new_program_waits_for_the_administrator_who_can_repeat_the_command() {
     };
     tokio::time::timeout(Duration::from_secs(60), elected).await.unwrap();
 
-    assert_eq!(finish(&bench, 200).await.unwrap(), (true, NEXT));
-    assert_eq!(finish(&bench, 200).await.unwrap(), (true, NEXT), "a retry");
-    assert_eq!(finish(&bench, 201).await.unwrap(), (false, NEXT));
+    assert_eq!(finish(&bench, 200).await.unwrap(), RAISED);
+    assert_eq!(finish(&bench, 200).await.unwrap(), RAISED, "a retry");
+    assert_eq!(finish(&bench, 201).await.unwrap(), UNCHANGED);
 }

@@ -3,7 +3,7 @@
 use holdfast_core::domain::Timestamp;
 use holdfast_state::{StateMeta, Store, StoreError, query};
 
-use super::{date, field};
+use super::{format_date, format_field};
 
 /// The reasons that this server knows for which records can be missing.
 pub(super) struct Coverage {
@@ -26,10 +26,10 @@ impl Coverage {
     /// Returns the section of the evidence that is produced at `now`.
     pub(super) fn lines(&self, now: Timestamp) -> Vec<String> {
         let mut lines = self.period_lines(now);
-        let mut note = |text: &str| lines.extend(text.lines().map(|line| format!("  {line}")));
+        let mut add_note = |text: &str| lines.extend(text.lines().map(|line| format!("  {line}")));
 
         if self.meta.restored.is_some() {
-            note(
+            add_note(
                 "WARNING: the cluster was restored from a backup or from disk copies. \
                  Disclosures,\n\
                  answers for network unlock, reports, keys and marks of a period that is not\n\
@@ -37,16 +37,16 @@ impl Coverage {
             );
         }
         if self.has_newer_backup {
-            note(
+            add_note(
                 "WARNING: a backup has records that this cluster lacks. Records may therefore be\n\
                  missing even within the covered periods.",
             );
         }
         if self.meta.keys_deleted > 0 {
-            note("This cluster has deleted keys. Only the audit log has their disclosures.");
+            add_note("This cluster has deleted keys. Only the audit log has their disclosures.");
         }
 
-        note(
+        add_note(
             "These are the records of this cluster only. They do not show the use of a key's copy\n\
              in a backup, or in another system, such as the one from which it was imported.",
         );
@@ -55,35 +55,40 @@ impl Coverage {
 
     /// Returns the warning for a section that lists `events`, if records may have been lost.
     pub(super) fn warning(&self, events: &str) -> Option<String> {
-        (self.meta.restored.is_some() || self.has_newer_backup)
+        let may_be_missing = self.meta.restored.is_some() || self.has_newer_backup;
+        may_be_missing
             .then(|| format!("  WARNING: {events} may be missing. See the periods above."))
     }
 
     fn period_lines(&self, now: Timestamp) -> Vec<String> {
-        let span = |from, until| format!("{} to {}", date(from), date(until));
+        let format_period =
+            |from, until| format!("{} to {}", format_date(from), format_date(until));
         let cause = match self.meta.audit_start().sequence {
             0 => "the cluster did not exist".to_owned(),
             last => format!("audit records 1 to {last} were archived"),
         };
-        let mut lines =
-            vec![field("Not covered", format!("before {} ({cause})", date(self.start)))];
+        let mut lines = vec![format_field(
+            "Not covered",
+            format!("before {} ({cause})", format_date(self.start)),
+        )];
 
-        // A wrong clock can make periods overlap.
+        // A wrong clock can make lost periods overlap, so `covered_from` only ever moves forward.
         let mut covered_from = self.start;
         for lost in self.meta.lost_periods.iter().filter(|lost| lost.until >= self.start) {
             if covered_from < lost.from {
-                lines.push(field("Covered", span(covered_from, lost.from)));
+                lines.push(format_field("Covered", format_period(covered_from, lost.from)));
             }
 
-            // Dates are cut to whole seconds, which must not shorten the period.
+            // Round the end up, because dates are printed in whole seconds and the lost period must
+            // not appear shorter than it was.
             let until = Timestamp::from_millis(lost.until.as_millis().saturating_add(999));
-            let period = span(lost.from.max(self.start), until);
-            lines.push(field("NOT COVERED", format!("{period} (restore or rollback)")));
+            let period = format_period(lost.from.max(self.start), until);
+            lines.push(format_field("NOT COVERED", format!("{period} (restore or rollback)")));
             covered_from = covered_from.max(until);
         }
 
         if covered_from <= now {
-            lines.push(field("Covered", span(covered_from, now)));
+            lines.push(format_field("Covered", format_period(covered_from, now)));
         }
         lines
     }

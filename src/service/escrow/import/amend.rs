@@ -26,7 +26,7 @@ pub enum ImportMode {
     Correct,
 }
 
-/// What has become of a value of an import that was not stored.
+/// How an import resolved a value that differs from the stored key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resolution {
     /// The value was missing and is now stored, or would be in a dry run.
@@ -69,12 +69,14 @@ impl EscrowService {
         for part in amendments.chunks_mut(MAX_ENTRY_AMENDMENTS) {
             self.read_differences(part, Resolution::Kept).await?;
 
-            let fillable = part
+            let keys: Vec<_> = part
                 .iter()
-                .filter(|amendment| amendment.open.iter().any(|difference| difference.is_fillable));
-            let keys: Vec<_> = fillable.map(|amendment| amendment.values.clone()).collect();
+                .filter(|amendment| amendment.open.iter().any(|difference| difference.is_fillable))
+                .map(|amendment| amendment.values.clone())
+                .collect();
             if mode != ImportMode::DryRun && !keys.is_empty() {
-                self.propose_amendments(permit, keys, false).await?;
+                let body = CommandBody::AmendImports { keys, correct: false };
+                self.propose_amendments(permit, body).await?;
                 self.read_differences(part, Resolution::Filled).await?;
             }
 
@@ -86,9 +88,10 @@ impl EscrowService {
 
         for amendment in amendments {
             for difference in amendment.open.drain(..) {
-                let resolution = match mode == ImportMode::DryRun && difference.is_fillable {
-                    true => Resolution::Filled,
-                    false => amendment.pending_change.map_or(Resolution::Kept, Resolution::Pending),
+                let resolution = if mode == ImportMode::DryRun && difference.is_fillable {
+                    Resolution::Filled
+                } else {
+                    amendment.pending_change.map_or(Resolution::Kept, Resolution::Pending)
                 };
                 amendment.resolved.push((difference, resolution));
             }
@@ -97,8 +100,8 @@ impl EscrowService {
         Ok(())
     }
 
-    /// Proposes the corrections of restricted devices apart from the others, so that only they wait
-    /// for a second administrator.
+    /// Proposes the corrections of restricted devices separately from the other corrections, so
+    /// that only the restricted devices wait for a second administrator.
     async fn correct(
         &self,
         permit: &Permit,
@@ -106,37 +109,43 @@ impl EscrowService {
     ) -> Result<(), ServiceError> {
         let open: Vec<_> =
             amendments.iter_mut().filter(|amendment| !amendment.open.is_empty()).collect();
-        let devices = |amendment: &Amendment| [amendment.values.holder, amendment.values.device];
-        let concerned: BTreeSet<_> = open.iter().flat_map(|amendment| devices(amendment)).collect();
-        let restricted = self.context.scan(move |view| {
-            let mut restricted = BTreeSet::new();
-            for id in concerned {
-                if query::is_device_restricted(view, id)? {
-                    restricted.insert(id);
+        let devices_of = |amendment: &Amendment| [amendment.values.holder, amendment.values.device];
+        let device_ids: BTreeSet<_> =
+            open.iter().flat_map(|amendment| devices_of(amendment)).collect();
+        let restricted_devices = self
+            .context
+            .scan(move |view| {
+                let mut restricted_devices = BTreeSet::new();
+                for id in device_ids {
+                    if query::is_device_restricted(view, id)? {
+                        restricted_devices.insert(id);
+                    }
                 }
-            }
-            Ok(restricted)
-        });
-        let restricted = restricted.await?;
+                Ok(restricted_devices)
+            })
+            .await?;
 
-        let (guarded, free): (Vec<_>, Vec<_>) = open
-            .into_iter()
-            .partition(|amendment| devices(amendment).iter().any(|id| restricted.contains(id)));
-        for group in [free, guarded] {
+        let (restricted, unrestricted): (Vec<_>, Vec<_>) =
+            open.into_iter().partition(|amendment| {
+                devices_of(amendment).iter().any(|id| restricted_devices.contains(id))
+            });
+        for group in [unrestricted, restricted] {
             if group.is_empty() {
                 continue;
             }
 
-            // A ciphertext in a pending change would miss the re-encryption of the stored keys.
+            // Omit the key package. The correction may become a pending change, and a ciphertext in
+            // a pending change would be skipped when the stored keys are re-encrypted.
             let keys: Vec<_> = group
                 .iter()
                 .map(|amendment| ImportAmendment { package: None, ..amendment.values.clone() })
                 .collect();
-            match self.propose_amendments(permit, keys, true).await {
+            let body = CommandBody::AmendImports { keys, correct: true };
+            match self.propose_amendments(permit, body).await {
                 Err(ServiceError::ChangePending(held)) => {
-                    group
-                        .into_iter()
-                        .for_each(|amendment| amendment.pending_change = Some(held.id));
+                    for amendment in group {
+                        amendment.pending_change = Some(held.id);
+                    }
                 }
                 result => result?,
             }
@@ -148,32 +157,36 @@ impl EscrowService {
     async fn propose_amendments(
         &self,
         permit: &Permit,
-        keys: Vec<ImportAmendment>,
-        correct: bool,
+        body: CommandBody,
     ) -> Result<(), ServiceError> {
-        // Like the entries with new keys, only one at a time may delay other clients.
+        // Take the same lock as the entries with new keys, so that only one import entry at a time
+        // delays other clients.
         let _turn = self.import_throttle.lock().await;
-        let body = CommandBody::AmendImports { keys, correct };
-        let done = self.context.change(permit, new_request_id(), body).await?;
-        self.context.wait_applied(done.position).await
+        let change = self.context.change(permit, new_request_id(), body).await?;
+        self.context.wait_applied(change.position).await
     }
 
-    /// Reads the remaining differences. Those that have disappeared get the resolution `gone`.
+    /// Reads the remaining differences. Those that have disappeared get `resolution`.
     async fn read_differences(
         &self,
         amendments: &mut [Amendment],
-        gone: Resolution,
+        resolution: Resolution,
     ) -> Result<(), ServiceError> {
         let values: Vec<_> = amendments.iter().map(|amendment| amendment.values.clone()).collect();
-        let read = self.context.scan(move |view| {
-            values.iter().map(|amendment| query::import_differences(view, amendment)).collect()
-        });
-        let read: Vec<_> = read.await?;
+        let differences: Vec<_> = self
+            .context
+            .scan(move |view| {
+                values.iter().map(|amendment| query::import_differences(view, amendment)).collect()
+            })
+            .await?;
 
-        for (amendment, (holder, open)) in amendments.iter_mut().zip(read) {
-            amendment.open.retain(|before| open.iter().all(|now| now.field != before.field));
-            let before = std::mem::replace(&mut amendment.open, open);
-            amendment.resolved.extend(before.into_iter().map(|difference| (difference, gone)));
+        for (amendment, (holder, open)) in amendments.iter_mut().zip(differences) {
+            for difference in amendment.open.drain(..) {
+                if open.iter().all(|remaining| remaining.field != difference.field) {
+                    amendment.resolved.push((difference, resolution));
+                }
+            }
+            amendment.open = open;
             amendment.values.holder = holder;
         }
 

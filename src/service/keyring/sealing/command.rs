@@ -39,6 +39,12 @@ pub enum CommandOutcome {
     Failed(String),
 }
 
+/// A keyring that the command's root key may unlock, and the seal state that was read with it.
+struct UnsealTarget {
+    keyring: Keyring,
+    mark: SealMark,
+}
+
 /// Runs `auto_unseal_command` and unlocks the keyring, if this node lacks the current root key.
 ///
 /// The command also runs if it has not provided the current root key yet, or if `recheck` is set,
@@ -50,37 +56,55 @@ pub async fn run_unseal_command(
     recheck: bool,
 ) -> Result<CommandOutcome, ServiceError> {
     let Some(source) = &sealing.command else { return Ok(CommandOutcome::NotNeeded) };
-    let is_needed = |(keyring, _): &(Keyring, SealMark)| {
-        let provided = *source.last_run.lock() == Some(Ok(keyring.root_check));
-        recheck || !provided || sealing.sealed_because().is_some()
-    };
-    if unsealable(context)?.filter(is_needed).is_none() || context.read(false).await.is_err() {
+    let Some(target) = unseal_target(context)? else { return Ok(CommandOutcome::NotNeeded) };
+    let has_provided = *source.last_run.lock() == Some(Ok(target.keyring.root_check));
+    let is_needed = recheck || !has_provided || sealing.sealed_because().is_some();
+    if !is_needed {
         return Ok(CommandOutcome::NotNeeded);
     }
 
-    let Some((_, before)) = unsealable(context)? else { return Ok(CommandOutcome::NotNeeded) };
-    let printed = source.command.run().await;
-    let Some((keyring, mark)) = unsealable(context)?.filter(|(_, mark)| *mark == before) else {
+    let confirmation = context.read_barrier().await;
+    if confirmation.is_err() {
+        return Ok(CommandOutcome::NotNeeded);
+    }
+
+    // Read the seal state before and after the command. If it changes while the command runs, the
+    // root key is discarded.
+    let Some(confirmed_target) = unseal_target(context)? else {
         return Ok(CommandOutcome::NotNeeded);
     };
+    let output = source.command.run().await;
+    let Some(UnsealTarget { keyring, mark }) = unseal_target(context)? else {
+        return Ok(CommandOutcome::NotNeeded);
+    };
+    if mark != confirmed_target.mark {
+        return Ok(CommandOutcome::NotNeeded);
+    }
 
-    let result = printed
-        .map_err(|error| error.to_string())
-        .and_then(|root| sealing.accept_from_command(root, &keyring, mark));
-    *source.last_run.lock() = Some(result.clone().map(|()| keyring.root_check));
+    let result = match output {
+        Ok(root) => sealing.accept_from_command(root, &keyring, mark),
+        Err(error) => Err(error.to_string()),
+    };
+    let (last_run, outcome) = match result {
+        Ok(()) => (Ok(keyring.root_check), CommandOutcome::Provided),
+        Err(reason) => (Err(reason.clone()), CommandOutcome::Failed(reason)),
+    };
+    *source.last_run.lock() = Some(last_run);
 
     // If the cluster has been sealed since, this discards the root key again.
     apply_seal(context, sealing)?;
-    Ok(result.map_or_else(CommandOutcome::Failed, |()| CommandOutcome::Provided))
+    Ok(outcome)
 }
 
 /// Returns the keyring and the seal state, unless the cluster is not initialised, is sealed, or
 /// needs key shares.
-fn unsealable(context: &Context) -> Result<Option<(Keyring, SealMark)>, ServiceError> {
+fn unseal_target(context: &Context) -> Result<Option<UnsealTarget>, ServiceError> {
     let mark = SealMark::from(&context.state_meta()?);
-    let keyring = query::keyring(context.consensus().state_store())?;
-    let keyring = keyring.filter(|keyring| !mark.sealed && keyring.shares.is_none());
-    Ok(keyring.map(|keyring| (keyring, mark)))
+    let Some(keyring) = query::keyring(context.consensus().state_store())? else { return Ok(None) };
+    if mark.sealed || keyring.shares.is_some() {
+        return Ok(None);
+    }
+    Ok(Some(UnsealTarget { keyring, mark }))
 }
 
 impl Sealing {
@@ -91,13 +115,15 @@ impl Sealing {
         keyring: &Keyring,
         mark: SealMark,
     ) -> Result<(), String> {
-        let unusable = |error| format!("the output of auto_unseal_command is unusable: {error}");
-        root.check(self.cluster, &keyring.root_check).map_err(unusable)?;
+        let unusable_output_message =
+            |error| format!("the output of auto_unseal_command is unusable: {error}");
+        root.check(self.cluster, &keyring.root_check).map_err(unusable_output_message)?;
 
         if !self.has_unlocked(keyring) {
             let parts = keyring_parts(keyring);
-            let unlocked = UnlockedKeyring::unlock(&root, self.cluster, &parts, &mut system_rng());
-            self.install(unlocked.map_err(unusable)?, parts, Some(Arc::new(root)), mark.seals);
+            let unlocked = UnlockedKeyring::unlock(&root, self.cluster, &parts, &mut system_rng())
+                .map_err(unusable_output_message)?;
+            self.install(unlocked, parts, Some(Arc::new(root)), mark.seals);
         }
         Ok(())
     }
@@ -106,8 +132,8 @@ impl Sealing {
     /// is configured.
     pub(crate) async fn initial_root_key(&self) -> Result<Option<Arc<RootKey>>, ServiceError> {
         let Some(source) = &self.command else { return Ok(None) };
-        let root = source.command.run().await;
-        root.map(|root| Some(Arc::new(root)))
-            .map_err(|error| ServiceError::Sealed(error.to_string()))
+        let root =
+            source.command.run().await.map_err(|error| ServiceError::Sealed(error.to_string()))?;
+        Ok(Some(Arc::new(root)))
     }
 }

@@ -26,8 +26,8 @@ pub(super) enum SealedReason {
     /// The node is asking a quorum whether an operator sealed the cluster. This ends soon and
     /// automatically.
     Confirming,
-    /// The node stays sealed because no quorum responds, so it may be the only one that missed a
-    /// seal. This ends automatically. Holds the message for the operator.
+    /// The node stays sealed because no quorum responds: the cluster may have been sealed without
+    /// this node's knowledge. This ends automatically. Holds the message for the operator.
     Unconfirmed(String),
     /// The node is waiting for `auto_unseal_command`, which has not failed.
     Command,

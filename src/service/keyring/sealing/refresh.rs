@@ -27,18 +27,21 @@ pub async fn refresh_sealing(
     let seal_change = apply_seal(context, sealing)?;
 
     let keyring = query::keyring(context.consensus().state_store())?;
-    let waits = match &keyring {
-        _ if context.state_meta()?.sealed => return Ok(seal_change),
+    if context.state_meta()?.sealed {
+        return Ok(seal_change);
+    }
+
+    let needs_quorum = match &keyring {
         Some(keyring) if sealing.has_unlocked(keyring) => return Ok(seal_change),
         Some(keyring) => sealing.may_unlock(keyring),
-        // A member with an empty state: the entries in its log take effect only once a quorum has
-        // confirmed them.
+        // A member without a keyring has an empty state. It needs a quorum too, because the entries
+        // in its log are applied only once a quorum has confirmed them.
         None => context.consensus().initialized(),
     };
 
-    if waits {
+    if needs_quorum {
         sealing.await_quorum();
-        if let Err(error) = context.read(false).await {
+        if let Err(error) = context.read_barrier().await {
             tracing::debug!(%error, "no quorum confirms that the cluster is not sealed");
             return Ok(sealing.stay_unconfirmed(keyring.as_ref()));
         }
@@ -76,8 +79,8 @@ async fn unlock_confirmed(
     context: &Context,
     sealing: &Sealing,
 ) -> Result<SealChange, ServiceError> {
-    // The order matters: a seal applied between these two reads is detected by the next refresh,
-    // which discards what this one unlocked.
+    // Read the seal mark before the keyring. If a seal is applied between the two reads, the keys
+    // are installed with the older seal count, so the next refresh discards them.
     let mark = SealMark::from(&context.state_meta()?);
     let keyring = query::keyring(context.consensus().state_store())?;
 
@@ -86,8 +89,8 @@ async fn unlock_confirmed(
             let parts = keyring_parts(&keyring);
             let root = sealing.root_key_for(&parts).await;
 
-            // The file may take seconds. After a change in that time, the next refresh starts
-            // again.
+            // Reading the key file may take seconds. If the seal state or the keyring has changed
+            // meanwhile, unlock nothing, and let the next refresh start again.
             let newest = query::keyring(context.consensus().state_store())?;
             let is_current = SealMark::from(&context.state_meta()?) == mark
                 && newest.is_some_and(|newest| keyring_parts(&newest) == parts);
