@@ -84,8 +84,11 @@ impl StatePoller {
         }
     }
 
+    /// Waits until the next poll is due.
     pub(crate) async fn next(&mut self) {
-        // While entries are being applied, the pause comes first, so that a poll costs one wake-up.
+        // While entries are being applied, sleep through the pause before waiting for the next
+        // entry. The task then wakes up once per poll, instead of once for the entry and again at
+        // the end of the pause.
         if self.is_busy {
             tokio::time::sleep_until(self.not_before).await;
         }
@@ -99,6 +102,8 @@ impl StatePoller {
             tokio::time::sleep_until(self.not_before).await;
         }
 
+        // The coming poll sees the entries that were applied during the pause, so these entries
+        // must not trigger another poll.
         self.applied.mark_unchanged();
         self.not_before = Instant::now() + self.pause;
     }
@@ -109,7 +114,8 @@ pub(super) async fn keep_unsealed(context: Arc<Context>, sealing: Arc<Sealing>) 
     let mut poller = StatePoller::new(&context, KEYRING_POLL_INTERVAL);
     loop {
         poller.next().await;
-        if !log_change(&context, refresh_sealing(&context, &sealing).await) {
+        let change = refresh_sealing(&context, &sealing).await;
+        if !log_change(&context, change) {
             return;
         }
     }
@@ -121,7 +127,8 @@ pub(super) async fn watch_seals(context: Arc<Context>, sealing: Arc<Sealing>) {
     let mut poller = StatePoller::new(&context, KEYRING_POLL_INTERVAL);
     loop {
         poller.next().await;
-        if !log_change(&context, apply_seal(&context, &sealing)) {
+        let change = apply_seal(&context, &sealing);
+        if !log_change(&context, change) {
             return;
         }
     }
@@ -129,8 +136,8 @@ pub(super) async fn watch_seals(context: Arc<Context>, sealing: Arc<Sealing>) {
 
 /// Logs a change of the keyring's lock state. Returns false if the state store has failed, which
 /// stops the server.
-fn log_change(context: &Context, refreshed: Result<SealChange, ServiceError>) -> bool {
-    match refreshed {
+fn log_change(context: &Context, change: Result<SealChange, ServiceError>) -> bool {
+    match change {
         Ok(SealChange::None) => {}
         Ok(SealChange::Unsealed) => tracing::info!("the keyring is unlocked: keys can be opened"),
         Ok(SealChange::Sealed(reason)) => {
@@ -197,22 +204,22 @@ pub(super) async fn unseal_by_command(context: Arc<Context>, sealing: Arc<Sealin
     let mut poller = StatePoller::new(&context, KEYRING_POLL_INTERVAL);
     let mut backoff = Backoff::new(FIRST_COMMAND_RETRY_DELAY, MAX_COMMAND_RETRY_DELAY);
     let mut provided_at = None::<Instant>;
-    let mut reported = None;
+    let mut reported_reason = None;
 
     loop {
         poller.next().await;
 
-        let recheck = provided_at.is_some_and(|at| at.elapsed() >= SELF_TEST_INTERVAL);
+        let recheck = provided_at.is_some_and(|time| time.elapsed() >= SELF_TEST_INTERVAL);
         match run_unseal_command(&context, &sealing, recheck).await {
             Ok(CommandOutcome::NotNeeded) => {}
             Ok(CommandOutcome::Provided) => {
                 tracing::info!("auto_unseal_command has provided the root key");
                 provided_at = Some(Instant::now());
-                reported = None;
+                reported_reason = None;
                 backoff.reset();
             }
             Ok(CommandOutcome::Failed(reason)) => {
-                if reported.as_ref() != Some(&reason) {
+                if reported_reason.as_ref() != Some(&reason) {
                     tracing::warn!(
                         why = reason,
                         event = "unseal.command_failed",
@@ -221,7 +228,7 @@ pub(super) async fn unseal_by_command(context: Arc<Context>, sealing: Arc<Sealin
                     );
                 }
 
-                reported = Some(reason);
+                reported_reason = Some(reason);
                 tokio::time::sleep(backoff.next_delay()).await;
             }
             Err(error) => {
@@ -278,8 +285,9 @@ pub(super) async fn run_self_tests(context: Arc<Context>, sealing: Arc<Sealing>)
     }
 }
 
-/// Reports a file or a command that does not provide the root key, even while this server is
-/// unsealed, because its next start depends on it. Runs until the state store fails.
+/// Reports a fault if the configured file or command fails to provide the root key. The fault is
+/// reported even while this server is unsealed, because the server needs that source at its next
+/// start. Runs until the state store fails.
 pub(super) async fn watch_root_key_source(context: Arc<Context>, sealing: Arc<Sealing>) {
     let fault = context.consensus().faults().reporter(FaultKind::RootKeySource);
     let mut checked_at = Instant::now();
@@ -315,8 +323,8 @@ pub(super) async fn watch_agent_cas(
     authorities: Arc<Authorities>,
 ) {
     let mut poller = StatePoller::new(&context, KEYRING_POLL_INTERVAL);
-    let mut known = Vec::new();
-    let mut refused = Vec::new();
+    let mut accepted_cas = Vec::new();
+    let mut refused_cas = Vec::new();
 
     loop {
         poller.next().await;
@@ -333,7 +341,7 @@ pub(super) async fn watch_agent_cas(
                 return;
             }
         };
-        if cas == known {
+        if cas == accepted_cas {
             continue;
         }
 
@@ -342,16 +350,17 @@ pub(super) async fn watch_agent_cas(
         match renewal.set_own_agent_cas(&config, &authorities, certificates) {
             Ok(()) => {
                 tracing::info!(count = cas.len(), "accepting devices of the cluster's own CA");
-                known = cas;
+                accepted_cas = cas;
             }
-            // A change to the CA files may fix this, so keep retrying, but log only once.
-            Err(error) if refused != cas => {
+            // A change to the CA files may fix the error, so keep retrying. Log the error only once
+            // for each list of CAs.
+            Err(error) if refused_cas != cas => {
                 tracing::error!(
                     %error,
                     event = "agent_ca.unusable",
                     "the cluster's agent CA can't be used"
                 );
-                refused = cas;
+                refused_cas = cas;
             }
             Err(_) => {}
         }
@@ -430,11 +439,11 @@ pub(super) async fn apply_due_changes(context: Arc<Context>) {
     }
 }
 
-/// Takes the steps of erasures while this server is the leader. Runs until the store fails.
+/// Advances erasures step by step while this server is the leader. Runs until the store fails.
 pub(super) async fn continue_erasures(context: Arc<Context>) {
     loop {
-        let stepped = context.continue_erasure().await;
-        if let Err(error) = &stepped {
+        let step_result = context.continue_erasure().await;
+        if let Err(error) = &step_result {
             tracing::warn!(
                 %error,
                 event = "erasure.step_failed",
@@ -446,7 +455,7 @@ pub(super) async fn continue_erasures(context: Arc<Context>) {
             }
         }
 
-        let is_running = matches!(stepped, Ok(true));
+        let is_running = matches!(step_result, Ok(true));
         let pause = if is_running { ERASURE_STEP_INTERVAL } else { ERASURE_POLL_INTERVAL };
         tokio::time::sleep(pause).await;
     }
@@ -455,6 +464,8 @@ pub(super) async fn continue_erasures(context: Arc<Context>) {
 /// Writes refused calls to the audit log once a minute.
 pub(super) async fn record_refusals(context: Arc<Context>) {
     let mut tick = tokio::time::interval(REFUSAL_FLUSH_INTERVAL);
+
+    // The first tick completes immediately, so skip it.
     tick.tick().await;
     loop {
         tick.tick().await;

@@ -36,9 +36,9 @@ pub(super) use file::{CheckpointFile, open_or_create};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between a new audit record and the signed checkpoint that covers it.
 const MAX_CHECKPOINT_DELAY: Duration = Duration::from_secs(60);
-/// Minimum age of a checkpoint whose record may have been archived. A younger one means that the
-/// log was rewritten and the evidence dropped. A checkpoint can be some days younger than its
-/// record.
+/// Minimum age of a checkpoint whose record may have been archived. If the record of a younger
+/// checkpoint is archived, the log was rewritten and the evidence dropped. The margin of 7 days is
+/// needed because a checkpoint can be some days younger than its record.
 const MIN_ARCHIVED_AGE_DAYS: u32 = limits::MIN_AUDIT_RETENTION_DAYS - 7;
 /// Interval at which the error that the audit log conflicts with a signed checkpoint is logged
 /// again.
@@ -86,16 +86,18 @@ pub(super) trait CheckpointSink: Send + Sync + 'static {
 /// minute of any new record.
 #[derive(Debug)]
 struct CheckpointSchedule {
+    /// Number of new audit records after which a checkpoint is due.
     records: u64,
+    /// Sequence number of the record that the last checkpoint signs.
     last: u64,
     written: Instant,
 }
 
 impl CheckpointSchedule {
     fn is_due(&self, head: u64, now: Instant) -> bool {
-        let grown = head.saturating_sub(self.last);
-        grown >= self.records
-            || (grown > 0 && now.duration_since(self.written) >= MAX_CHECKPOINT_DELAY)
+        let new_records = head.saturating_sub(self.last);
+        new_records >= self.records
+            || (new_records > 0 && now.duration_since(self.written) >= MAX_CHECKPOINT_DELAY)
     }
 }
 
@@ -191,8 +193,10 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
             return Ok(());
         }
 
+        // After startup, sign nothing until the audit log is confirmed to contain the record of the
+        // newest stored checkpoint.
         if !self.compared {
-            self.compared = self.is_contained().await?;
+            self.compared = self.log_contains_newest_checkpoint().await?;
             if self.compared {
                 self.context.chain_compared();
             }
@@ -200,11 +204,11 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
         }
 
         let signer = Arc::clone(&self.signer.borrow());
-        let Some(signed) = local_checkpoint(&self.context, &signer)? else { return Ok(()) };
-        if self.schedule.is_due(signed.facts.head.sequence, Instant::now())
-            && self.is_contained().await?
+        let Some(checkpoint) = local_checkpoint(&self.context, &signer)? else { return Ok(()) };
+        if self.schedule.is_due(checkpoint.facts.head.sequence, Instant::now())
+            && self.log_contains_newest_checkpoint().await?
         {
-            self.add(signed).await;
+            self.store_checkpoint(checkpoint).await;
         }
 
         Ok(())
@@ -213,7 +217,7 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
     /// Returns whether the audit log contains the record that the newest stored checkpoint signs,
     /// or true if there is no checkpoint. If the log never will contain it, reports a conflict to
     /// the shared context.
-    async fn is_contained(&self) -> Result<bool, ServiceError> {
+    async fn log_contains_newest_checkpoint(&self) -> Result<bool, ServiceError> {
         let Some(newest) = &self.newest else { return Ok(true) };
 
         Ok(match self.context.chain_contains(newest.fields.head).await? {
@@ -231,62 +235,66 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
                 true
             }
             RecordPresence::Archived => {
-                let reason = self.describe(newest, ChainMismatch::ArchivedEarly);
+                let reason = self.describe_mismatch(newest, ChainMismatch::ArchivedEarly);
                 self.context.report_chain_conflict(reason);
                 false
             }
             RecordPresence::No(mismatch) => {
-                self.context.report_chain_conflict(self.describe(newest, mismatch));
+                self.context.report_chain_conflict(self.describe_mismatch(newest, mismatch));
                 false
             }
         })
     }
 
-    fn describe(&self, checkpoint: &Checkpoint, mismatch: ChainMismatch) -> String {
+    fn describe_mismatch(&self, checkpoint: &Checkpoint, mismatch: ChainMismatch) -> String {
         let head = checkpoint.fields.head;
         let node = checkpoint.node;
         let time = format_time(checkpoint.fields.time);
-        let verified = checkpoint.verify(&self.authorities.node(), self.context.now());
-        let doubt = verified.err().map(|error| format!(" (which does not verify: {error})"));
+        let doubt = match checkpoint.verify(&self.authorities.node(), self.context.now()) {
+            Ok(()) => String::new(),
+            Err(error) => format!(" (which does not verify: {error})"),
+        };
 
         format!(
-            "{} has a checkpoint of record {} with hash {}, signed by node {node} at {time}{}; \
-             {mismatch}",
+            "{} has a checkpoint of record {} with hash {}, signed by node {node} at \
+             {time}{doubt}; {mismatch}",
             self.sink.path().display(),
             head.sequence,
             hex::encode(head.hash),
-            doubt.unwrap_or_default(),
         )
     }
 
     /// Validates a checkpoint before it is stored, because a stored checkpoint is never removed.
-    fn check(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointFileError> {
+    fn validate_checkpoint(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointFileError> {
         let node = self.context.consensus().metrics();
         if node.clock_ahead || node.clock_behind {
             return Err(CheckpointFileError::Clock);
         }
 
-        let verified = checkpoint.verify(&self.authorities.node(), self.context.now());
-        verified.map_err(CheckpointFileError::Unverifiable)
+        checkpoint
+            .verify(&self.authorities.node(), self.context.now())
+            .map_err(CheckpointFileError::Unverifiable)
     }
 
-    async fn add(&mut self, signed: SignedCheckpoint) {
+    async fn store_checkpoint(&mut self, signed: SignedCheckpoint) {
         let now = Instant::now();
         let SignedCheckpoint { cluster, facts, node, signature, signer_chain } = signed;
         let checkpoint = Checkpoint { cluster, fields: facts, node, signature, signer_chain };
 
         let sink = Arc::clone(&self.sink);
         let to_append = checkpoint.clone();
-        let added = match self.check(&checkpoint) {
+        let result = match self.validate_checkpoint(&checkpoint) {
             Ok(()) => {
-                let append = move || sink.append(&to_append);
-                access(&self.thread, &self.fault, self.sink.path(), append).await
+                run_file_access(&self.thread, &self.fault, self.sink.path(), move || {
+                    sink.append(&to_append)
+                })
+                .await
             }
-            unfit => unfit,
+            Err(error) => Err(error),
         };
 
-        self.fault.record(&added);
-        if added.is_ok() {
+        self.fault.report_or_clear(&result);
+        if result.is_ok() {
             self.schedule.last = facts.head.sequence;
             self.schedule.written = now;
             self.newest = Some(checkpoint);
@@ -295,12 +303,14 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
 }
 
 /// Runs a call that accesses `path` in a bulkhead, like [`Bulkhead::run_to_end`].
-pub(super) async fn access<T: Send + 'static>(
+pub(super) async fn run_file_access<T: Send + 'static>(
     threads: &Bulkhead,
     fault: &FaultReporter,
     path: &Path,
     call: impl FnOnce() -> Result<T, CheckpointFileError> + Send + 'static,
 ) -> Result<T, CheckpointFileError> {
-    let done = threads.run_to_end(fault, path.display(), call).await;
-    done.map_err(|source| CheckpointFileError::Io { path: path.to_owned(), source })?
+    threads
+        .run_to_end(fault, path.display(), call)
+        .await
+        .map_err(|source| CheckpointFileError::Io { path: path.to_owned(), source })?
 }

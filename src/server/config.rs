@@ -92,20 +92,22 @@ impl ConfigSources {
     }
 }
 
-/// Reads a configuration file. For a key that is a replicated setting, the error names the command.
+/// Reads a configuration file. If the file has a key that is a replicated setting, the error names
+/// the command that changes this setting.
 fn read_layer(path: &Path) -> Result<Layer, ConfigError> {
-    read_file(path).map_err(|error| {
-        let Ok(file) = read_file::<toml::Table>(path) else { return error };
-
-        let sections = file.iter().filter_map(|(name, value)| Some((name, value.as_table()?)));
-        let mut keys =
-            sections.flat_map(|(name, keys)| keys.keys().map(move |key| format!("{name}.{key}")));
-
-        match keys.find(|key| is_replicated(key)) {
-            Some(key) => ConfigError::Replicated { path: path.to_owned(), key },
-            None => error,
-        }
+    read_file(path).map_err(|error| match find_replicated_key(path) {
+        Some(key) => ConfigError::Replicated { path: path.to_owned(), key },
+        None => error,
     })
+}
+
+/// Returns the first key in a configuration file that is a replicated setting.
+fn find_replicated_key(path: &Path) -> Option<String> {
+    let file = read_file::<toml::Table>(path).ok()?;
+    file.iter()
+        .filter_map(|(name, value)| Some((name, value.as_table()?)))
+        .flat_map(|(name, section)| section.keys().map(move |key| format!("{name}.{key}")))
+        .find(|key| is_replicated(key))
 }
 
 /// A validated server configuration.

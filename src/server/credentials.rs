@@ -55,17 +55,20 @@ impl PortalTls {
     ) -> Result<Option<Self>, ServeError> {
         let Some(portal) = &config.portal else { return Ok(None) };
 
-        // A portal that presents the server's certificate follows its renewals.
+        // If the portal presents the server's own certificate, use the current renewal of that
+        // certificate.
         let is_shared = portal.cert == config.tls.cert;
         let cert =
             if is_shared { config.tls.current_cert(&config.data_dir) } else { portal.cert.clone() };
-        let built = browser_port_config(&authorities.operator(), &cert, &portal.key);
-        let config = built.map_err(ServeError::Portal)?;
+        let config = browser_port_config(&authorities.operator(), &cert, &portal.key)
+            .map_err(ServeError::Portal)?;
 
         let chain = read_pem_chain(&cert).map_err(|error| ServeError::Portal(error.into()))?;
         let leaf = chain.first().ok_or(ServeError::Portal(CertificateError::Missing.into()))?;
-        let period = validity_period(leaf).ok().filter(|_| !is_shared);
-        let expiry = period.map(|period| Expiry::of_leaf(period.not_before, period.not_after));
+        let expiry = match validity_period(leaf) {
+            Ok(period) if !is_shared => Some(Expiry::of_leaf(period.not_before, period.not_after)),
+            Ok(_) | Err(_) => None,
+        };
         Ok(Some(Self { config, expiry, fingerprint: Fingerprint::of(leaf) }))
     }
 }
@@ -75,32 +78,34 @@ impl Credentials {
     /// certificate belongs to this node and that all are valid for every purpose that the server
     /// uses them for. `server check-config` runs the same checks.
     pub fn load(config: &Config) -> Result<Self, ServeError> {
-        let authority = |key, name, path| {
+        let load_authority = |key, name, path| {
             Authority::from_pem_file(name, path)
                 .map_err(|source| ServeError::Authority { key, source })
         };
         let tls = &config.tls;
         let authorities = Authorities::new(
-            authority("tls.node_ca", "node", &tls.node_ca)?,
-            authority("tls.agent_ca", "agent", &tls.agent_ca)?,
-            authority("tls.operator_ca", "operator", &tls.operator_ca)?,
+            load_authority("tls.node_ca", "node", &tls.node_ca)?,
+            load_authority("tls.agent_ca", "agent", &tls.agent_ca)?,
+            load_authority("tls.operator_ca", "operator", &tls.operator_ca)?,
         )
         .map_err(ServeError::Authorities)?;
 
-        let identity = Identity::load(&tls.current_cert(&config.data_dir), &tls.key);
-        let identity = identity.map_err(ServeError::Identity)?;
+        let identity = Identity::load(&tls.current_cert(&config.data_dir), &tls.key)
+            .map_err(ServeError::Identity)?;
         identity
-            .expect(config.cluster_id, &Actor::Node(config.node_id))
+            .check_name(config.cluster_id, &Actor::Node(config.node_id))
             .map_err(ServeError::Identity)?;
         identity.node_signer(config.cluster_id, config.node_id).map_err(ServeError::Identity)?;
 
-        // The other nodes trust the same CA. Verify as of the start of the validity period, because
-        // expiry is reported by a separate alert.
-        let verified = chain_not_before(identity.chain())
-            .and_then(|begin| authorities.node().verify(identity.chain(), Purpose::Server, begin));
-        verified.map_err(|error| ServeError::Identity(error.into()))?;
+        // The other nodes trust the same CA, so they accept the certificate if it verifies here.
+        // Verify as of the start of the validity period, because expiry is reported by a separate
+        // alert.
+        chain_not_before(identity.chain())
+            .and_then(|begin| authorities.node().verify(identity.chain(), Purpose::Server, begin))
+            .map_err(|error| ServeError::Identity(error.into()))?;
         check_public_names(config, &identity)?;
 
+        // Build the TLS configurations only to check that they can be built.
         client_port_config(&authorities.agent(), &authorities.operator(), &identity)
             .map_err(ServeError::Identity)?;
         peer_port_config(&authorities.node(), &identity).map_err(ServeError::Identity)?;
@@ -115,12 +120,11 @@ impl Credentials {
 fn check_public_names(config: &Config, identity: &Identity) -> Result<(), ServeError> {
     let leaf = identity.chain().first().and_then(|der| ParsedCertificate::try_from(der).ok());
     for host in config.public_hosts() {
-        let name = ServerName::try_from(host).ok();
-        if leaf
-            .as_ref()
-            .zip(name)
-            .is_none_or(|(leaf, name)| verify_server_name(leaf, &name).is_err())
-        {
+        let is_named = match (&leaf, ServerName::try_from(host)) {
+            (Some(leaf), Ok(name)) => verify_server_name(leaf, &name).is_ok(),
+            _ => false,
+        };
+        if !is_named {
             let problem = format!(
                 "the certificate in tls.cert is not valid for {host}: issue one with `holdfast \
                  cert issue node` and an additional `--host {host}`"

@@ -39,11 +39,12 @@ pub(super) async fn watch(context: Arc<Context>, renewal: Arc<TlsReloader>) {
             log_expiry("the portal's certificate", portal, now, check);
         }
 
-        // A state store failure stops the node elsewhere, and is logged there.
-        let Ok(lasting) = LongLivedCertificates::load(&context, renewal.authorities()) else {
+        // Skip this check if the state store has failed. Other code logs that failure and stops the
+        // node.
+        let Ok(certificates) = LongLivedCertificates::load(&context, renewal.authorities()) else {
             continue;
         };
-        match lasting.signer {
+        match certificates.signer {
             Some(Ok(validity)) => log_expiry(SIGNER_DESCRIPTION, validity.long_lived(), now, check),
             Some(Err(error)) => {
                 tracing::error!(
@@ -56,7 +57,7 @@ pub(super) async fn watch(context: Arc<Context>, renewal: Arc<TlsReloader>) {
             None => {}
         }
 
-        for (name, validity) in lasting.cas {
+        for (name, validity) in certificates.cas {
             log_expiry(
                 &format!("the {name} CA, or one of several,"),
                 validity.long_lived(),

@@ -65,21 +65,29 @@ impl Checks {
     /// Returns the state of a former server, with the details if it is running.
     pub(crate) fn state_of(&self, server: &FormerServer) -> (State, Option<RunningServer>) {
         let checks = self.0.lock();
-        let current = server.addresses.iter().filter_map(|address| checks.get(address.as_str()));
-        let current: Vec<_> = current
+
+        // A check that began before the server's order was stored is outdated, and is ignored.
+        let current_checks: Vec<_> = server
+            .addresses
+            .iter()
+            .filter_map(|address| checks.get(address.as_str()))
             .filter(|check| server.order_id().is_none_or(|id| check.orders.contains(&id)))
             .collect();
 
-        let running = current
+        let running = current_checks
             .iter()
             .flat_map(|check| &check.running)
             .find(|running| running.node == server.node);
-        let state = match (running, &server.order) {
-            (Some(_), _) => State::Running,
-            _ if current.len() < server.addresses.len() => State::Unspecified,
-            _ if server.is_fenced => State::Fenced,
-            (None, Some(_)) => State::Ordered,
-            (None, None) => State::Unreachable,
+        let state = if running.is_some() {
+            State::Running
+        } else if current_checks.len() < server.addresses.len() {
+            State::Unspecified
+        } else if server.is_fenced {
+            State::Fenced
+        } else if server.order.is_some() {
+            State::Ordered
+        } else {
+            State::Unreachable
         };
 
         (state, running.cloned())
@@ -95,8 +103,9 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    /// Runs until the state store fails, unless the cluster was never restored.
-    /// Addresses are only ever added while a server runs.
+    /// Starts one task for each address of a former server. No task is ever stopped, because
+    /// addresses are only added while a server runs. Returns when the state store fails, or if the
+    /// cluster was never restored.
     pub(crate) async fn run(self) {
         let mut watched = BTreeSet::new();
         let mut tasks = JoinSet::new();
@@ -119,8 +128,9 @@ impl Watcher {
     }
 
     fn read(&self) -> Option<FormerServers> {
-        let former = query::former_servers(self.context.consensus().state_store());
-        former.inspect_err(|fault| self.context.report_fault(fault)).ok()
+        query::former_servers(self.context.consensus().state_store())
+            .inspect_err(|fault| self.context.report_fault(fault))
+            .ok()
     }
 
     async fn watch(self, address: Text) {
@@ -153,28 +163,32 @@ impl Watcher {
         let mut checks = self.checks.0.lock();
         checks.insert(address.to_string(), check);
 
-        let running = checks.iter().filter_map(|(address, check)| {
-            let RunningServer { node, reason, .. } = check.running.as_ref()?;
-            Some(format!("former node {node} is running at {address}: {reason}"))
-        });
-        let running: Vec<_> = running.collect();
+        let descriptions: Vec<_> = checks
+            .iter()
+            .filter_map(|(address, check)| {
+                let RunningServer { node, reason, .. } = check.running.as_ref()?;
+                Some(format!("former node {node} is running at {address}: {reason}"))
+            })
+            .collect();
 
-        let result = if running.is_empty() { Ok(()) } else { Err(running.join("; ")) };
-        self.context.consensus().faults().record(FaultKind::FormerMemberServing, &result);
+        let result = if descriptions.is_empty() { Ok(()) } else { Err(descriptions.join("; ")) };
+        self.context.consensus().faults().report_or_clear(FaultKind::FormerMemberServing, &result);
     }
 
     /// Returns the former server that still runs at `address` after any order was delivered.
     async fn check(&self, address: &Text, former: &FormerServers) -> Option<RunningServer> {
         let mut running = None;
-        // A call also fails if the server is just exiting, which the second attempt shows.
+        // Try twice. A call also fails if the server is just exiting, and in that case the second
+        // attempt finds nothing to connect to.
         for _ in 0..2 {
-            let connected = within_timeout(self.connect(address)).await;
-            let (node, client) = connected
+            let (node, client) = within_timeout(self.connect(address))
+                .await
                 .inspect_err(|error| tracing::debug!(%address, %error, "no former server responds"))
                 .ok()?;
 
             let mut steps = Vec::new();
-            let result = within_timeout(exchange(client, node, address, former, &mut steps)).await;
+            let result =
+                within_timeout(describe_and_fence(client, node, address, former, &mut steps)).await;
             for step in steps {
                 if let Err(error) = self.context.record_fence_step(step).await {
                     tracing::warn!(
@@ -188,16 +202,16 @@ impl Watcher {
 
             let reason = match result {
                 Ok(running) => return running,
-                Err(error) => error.downcast_ref::<tonic::Status>().map_or_else(
-                    || with_causes(&*error),
-                    |status| format!("{:?} {}", status.code(), status.message()),
-                ),
+                Err(error) => match error.downcast_ref::<tonic::Status>() {
+                    Some(status) => format!("{:?} {}", status.code(), status.message()),
+                    None => with_causes(&*error),
+                },
             };
 
-            // The certificate alone identifies a server that rejects the call, as version 0.1.0
-            // does.
+            // A server that rejects the call, as version 0.1.0 does, cannot describe itself.
+            // Identify it by the node id in its certificate instead.
             let reason =
-                format!("it cannot be fenced, so stop it on its host ({})", quoted(&reason));
+                format!("it cannot be fenced, so stop it on its host ({})", sanitize_text(&reason));
             let is_former = former.servers.iter().any(|server| server.node == node);
             running = is_former.then_some(RunningServer { node, root_key: None, reason });
         }
@@ -213,16 +227,24 @@ impl Watcher {
         let config = probe_client_config(&self.tls.authorities().node(), &self.tls.identity())?;
         let parsed = address.as_str().parse::<Address>()?;
         let progress = &Progress::default();
-        let secure = |tcp| handshake(&config, parsed.host(), tcp, progress);
-        let stream = net::probe(parsed.host(), parsed.port(), progress, secure).await?;
+        let stream = net::probe(parsed.host(), parsed.port(), progress, |tcp| {
+            handshake(&config, parsed.host(), tcp, progress)
+        })
+        .await?;
 
-        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let leaf = Leaf::read(certificate.ok_or("it has no certificate")?)?;
+        let certificate = stream
+            .get_ref()
+            .1
+            .peer_certificates()
+            .and_then(<[_]>::first)
+            .ok_or("it has no certificate")?;
+        let leaf = Leaf::read(certificate)?;
         let Actor::Node(node) = Actor::from_spiffe_uri(&leaf.uri, self.context.cluster())? else {
             return Err("it is not a node".into());
         };
 
-        // A second connection could reach another node than the one that was identified.
+        // Let the client use only this one connection. A reconnect could reach a different node
+        // than the node that was just identified.
         let mut stream = Some(TokioIo::new(stream));
         let once = tower::service_fn(move |_| {
             std::future::ready(stream.take().ok_or(io::Error::from(io::ErrorKind::NotConnected)))
@@ -232,29 +254,31 @@ impl Watcher {
     }
 }
 
-/// Asks a server whether it is superseded, and delivers its order. Returns the server if it is
-/// superseded and continues. What the cluster must record is added to `steps`.
-async fn exchange(
+/// Asks a server whether it is superseded, and delivers its fence order. Returns the server if it
+/// is superseded and keeps running. Anything that the cluster must record is added to `steps`.
+async fn describe_and_fence(
     mut client: FenceServiceClient<Channel>,
     node: NodeId,
     address: &Text,
     former: &FormerServers,
     steps: &mut Vec<FenceStep>,
 ) -> Result<Option<RunningServer>, ProbeError> {
-    let described = client.describe(pb::DescribeRequest {}).await?.into_inner();
-    if described.generation.is_none_or(|generation| generation >= former.generation) {
+    let description = client.describe(pb::DescribeRequest {}).await?.into_inner();
+    if description.generation.is_none_or(|generation| generation >= former.generation) {
         return Ok(None);
     }
 
-    let incarnation = Incarnation::from_slice(&described.incarnation)?;
-    let root_key = Some(described.root_key_id.parse()?);
-    let known = former.servers.iter().find(|server| server.is(node, incarnation));
+    let incarnation = Incarnation::from_slice(&description.incarnation)?;
+    let root_key = Some(description.root_key_id.parse()?);
+    let known_server = former.servers.iter().find(|server| server.is(node, incarnation));
 
-    // Servers that joined or moved after the backup could form a majority of their own. The oldest
-    // backup that fits gives the longest, and therefore the safe, list of newer keys.
-    let origin =
-        known.or_else(|| former.servers.iter().find(|server| server.addresses.contains(address)));
-    let origin = origin.ok_or("the address is not watched")?;
+    // Record the members that this server knows too, because servers that joined or moved after the
+    // backup could form a majority of their own. The new entries inherit their backup from
+    // `origin`. The oldest matching backup is the safe choice, because it gives the longest list of
+    // newer keys.
+    let origin = known_server
+        .or_else(|| former.servers.iter().find(|server| server.addresses.contains(address)))
+        .ok_or("the address is not watched")?;
 
     let server_at = |node, incarnation, address| FormerServer {
         node,
@@ -264,7 +288,7 @@ async fn exchange(
         ..*origin
     };
     let mut servers = vec![server_at(node, incarnation, address.clone())];
-    for member in described.members.iter().take(limits::MAX_FORMER_SERVERS) {
+    for member in description.members.iter().take(limits::MAX_FORMER_SERVERS) {
         let address = Text::name("peer_address", member.peer_address.clone())?;
         servers.push(server_at(
             NodeId::new(member.node_id),
@@ -272,11 +296,12 @@ async fn exchange(
             address,
         ));
     }
-    if former.clone().add(&servers) {
+    let has_new_servers = former.clone().add(&servers);
+    if has_new_servers {
         steps.push(FenceStep::Discover { servers });
     }
 
-    let Some(FormerServer { order: Some(order), is_fenced: was_fenced, .. }) = known else {
+    let Some(FormerServer { order: Some(order), is_fenced: was_fenced, .. }) = known_server else {
         return Ok(Some(RunningServer {
             node,
             root_key,
@@ -291,7 +316,8 @@ async fn exchange(
         steps.push(FenceStep::Response { node, order: order.fields().id, is_fenced });
     }
 
-    let reason = refusal.map(|reason| format!("it refuses its fence order: {}", quoted(&reason)));
+    let reason =
+        refusal.map(|reason| format!("it refuses its fence order: {}", sanitize_text(&reason)));
     Ok(reason.map(|reason| RunningServer { node, root_key, reason }))
 }
 
@@ -302,6 +328,6 @@ async fn within_timeout<T>(
 }
 
 /// Makes a text from a former server safe for terminals and logs.
-fn quoted(text: &str) -> String {
+fn sanitize_text(text: &str) -> String {
     text.trim().chars().filter(|letter| !letter.is_control()).take(MAX_QUOTED_CHARS).collect()
 }

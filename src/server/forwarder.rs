@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_client::evidence::event;
+use holdfast_client::evidence::format_event;
 use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::causes::with_causes;
 use holdfast_core::domain::{AuditPosition, AuditRecord, limits};
@@ -147,15 +147,15 @@ impl Forwarder {
                 tick.tick().await;
             }
 
-            let sent = self.forward(&renewal, &mut progress).await;
-            if let Err(ForwardError::Service(ServiceError::Store(fault))) = &sent {
+            let outcome = self.forward(&renewal, &mut progress).await;
+            if let Err(ForwardError::Service(ServiceError::Store(fault))) = &outcome {
                 self.context.report_fault(fault);
                 return;
             }
 
-            more = matches!(sent, Ok(ForwardOutcome::Some { more: true }));
-            self.report(&sent);
-            match sent {
+            more = matches!(outcome, Ok(ForwardOutcome::Some { more: true }));
+            self.report(&outcome);
+            match outcome {
                 Ok(_) => backoff.reset(),
                 Err(_) => {
                     let random = holdfast_core::runtime::random_u64();
@@ -173,11 +173,11 @@ impl Forwarder {
         progress: &mut ForwardProgress,
     ) -> Result<ForwardOutcome, ForwardError> {
         if let ForwardTransport::Mail(mailer) = &self.transport {
-            return self.mail(mailer, progress).await;
+            return self.deliver_mail(mailer, progress).await;
         }
 
         let waiting = self.context.records_to_forward(self.destination(), progress.sent).await?;
-        let batch = self.batch(&waiting)?;
+        let batch = self.encode_batch(&waiting)?;
         if let Some(batch) = &batch {
             self.send(renewal, batch).await?;
             progress.sent = batch.last.sequence;
@@ -196,7 +196,7 @@ impl Forwarder {
     }
 
     /// Takes one step of mail delivery, if this server is the leader.
-    async fn mail(
+    async fn deliver_mail(
         &self,
         mailer: &Arc<Mailer>,
         progress: &mut ForwardProgress,
@@ -212,21 +212,24 @@ impl Forwarder {
         };
 
         let more = delivery.step(&self.context).await?;
-        delivery.outage().map_or(Ok(ForwardOutcome::Some { more }), |error| Err(error.into()))
+        if let Some(error) = delivery.outage() {
+            return Err(error.into());
+        }
+        Ok(ForwardOutcome::Some { more })
     }
 
     /// Encodes as many waiting audit records as fit in one batch for the destination. Returns
     /// `None` if none are waiting.
-    fn batch(&self, waiting: &[AuditRecord]) -> Result<Option<Batch>, ForwardError> {
+    fn encode_batch(&self, waiting: &[AuditRecord]) -> Result<Option<Batch>, ForwardError> {
         let Some(first) = waiting.first() else { return Ok(None) };
         let mut batch = Batch { last: first.head(), bytes: Vec::new() };
 
         for record in waiting {
-            let line = event(record, self.context.cluster())?;
+            let line = format_event(record, self.context.cluster())?;
             let is_first = batch.bytes.is_empty();
             let piece = match &self.transport {
                 ForwardTransport::Syslog(_, origin) => {
-                    origin.record(self.context.cluster(), record, &line)
+                    origin.format_record(self.context.cluster(), record, &line)
                 }
                 ForwardTransport::File(..) | ForwardTransport::Mail(_) => {
                     [line.as_bytes(), b"\n"].concat()
@@ -254,9 +257,14 @@ impl Forwarder {
             ForwardTransport::File(file, threads) => {
                 let target = file.clone();
                 let lines = batch.bytes.clone();
-                let write = move || target.prepare().and_then(|()| append(&target.path, &lines));
-                let written = threads.run_to_end(&self.fault, file.path.display(), write).await;
-                written.flatten().map_err(|error| ForwardError::File(file.path.clone(), error))
+                threads
+                    .run_to_end(&self.fault, file.path.display(), move || {
+                        target.prepare()?;
+                        append(&target.path, &lines)
+                    })
+                    .await
+                    .flatten()
+                    .map_err(|error| ForwardError::File(file.path.clone(), error))
             }
             ForwardTransport::Syslog(collector, _) => {
                 Ok(collector.send(&renewal.identity(), &batch.bytes, || ()).await?)
@@ -267,17 +275,18 @@ impl Forwarder {
                 let id = hex::encode(batch.last.hash);
                 Ok(webhook.post(&id, self.context.now(), &batch.bytes).await?)
             }
-            // Mail is sent per recipient: see `mail`.
+            // Mail is sent per recipient: see `deliver_mail`.
             ForwardTransport::Mail(_) => Ok(()),
         }
     }
 
-    /// Records the result of an attempt. A server that is no longer the leader has nothing to send,
-    /// which ends its fault.
-    fn report(&self, sent: &Result<ForwardOutcome, ForwardError>) {
-        match sent {
+    /// Updates the destination's fault from the result of an attempt. A server that is no longer
+    /// the leader has nothing to send, so its attempt succeeds and clears the fault.
+    fn report(&self, outcome: &Result<ForwardOutcome, ForwardError>) {
+        match outcome {
             Ok(_) => self.fault.clear(),
-            // The cluster has failed, for example by losing its quorum, and not the destination.
+            // This is a failure of the cluster, such as a lost quorum. Only log it, because the
+            // destination is not at fault.
             Err(error @ ForwardError::Service(_)) => tracing::warn!(
                 error = with_causes(error),
                 to = self.destination().as_str(),
@@ -292,18 +301,21 @@ impl Forwarder {
 /// Appends lines to the file of forwarded audit records and syncs them to disk. Reopens the file on
 /// each call, so that the file can be rotated.
 fn append(path: &Path, lines: &[u8]) -> std::io::Result<()> {
-    let (mut file, _) = open_or_create(path)?;
-    let before = file.metadata()?.len();
+    let mut file = open_or_create(path)?.file;
+    let file_length = file.metadata()?.len();
+
+    // Read the last byte to detect a partial line. For an empty file, `last` remains a newline.
     let mut last = [b'\n'];
-    match file.read_exact_at(&mut last, before.saturating_sub(1)) {
+    match file.read_exact_at(&mut last, file_length.saturating_sub(1)) {
         Err(error) if error.kind() != ErrorKind::UnexpectedEof => return Err(error),
         Ok(()) | Err(_) => {}
     }
 
-    // Reserve the space first, to avoid a partial write. Truncating one afterwards would make a
-    // program that tails the file treat it as a new file.
+    // Reserve the space first, so that a full disk cannot cause a partial write. Truncating a
+    // partial write afterwards would make a program that tails the file treat it as a new file. The
+    // extra byte is for the newline that may be written below.
     let length = u64::try_from(lines.len()).unwrap_or(u64::MAX).saturating_add(1);
-    match fallocate(&file, FallocateFlags::KEEP_SIZE, before, length) {
+    match fallocate(&file, FallocateFlags::KEEP_SIZE, file_length, length) {
         Err(error) if error != Errno::OPNOTSUPP => return Err(error.into()),
         Ok(()) | Err(_) => {}
     }

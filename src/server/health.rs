@@ -10,8 +10,8 @@ use tonic_health::server::HealthReporter;
 
 use super::readiness::Readiness;
 
-/// Interval between readiness checks while readiness may change. Shorter than an election, so that
-/// clients notice one.
+/// Interval between readiness checks while readiness may change. It is shorter than an election, so
+/// that clients notice when an election takes place.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Keeps the health status of `services` up to date until shutdown begins, and then sets all of
@@ -24,22 +24,24 @@ pub(super) async fn report_health(
     mut drain: watch::Receiver<bool>,
 ) {
     let mut stop = readiness.stopping.clone();
-    let mut reported: Option<bool> = None;
+    let mut last_report: Option<bool> = None;
 
     while !readiness.stopping() {
-        let checked = readiness.check();
-        let ready = checked.is_ok();
-        if reported != Some(ready) {
-            set_status(&reporter, &services, ready).await;
-            match checked {
+        let outcome = readiness.check();
+        let ready = outcome.is_ok();
+        if last_report != Some(ready) {
+            let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
+            set_status(&reporter, &services, status).await;
+            match outcome {
                 Ok(()) => tracing::info!("ready to serve"),
                 Err(reason) => {
                     tracing::warn!(why = reason, event = "server.not_ready", "not ready to serve")
                 }
             }
-            reported = Some(ready);
+            last_report = Some(ready);
         }
 
+        // While the node is ready, check again only after a change of leader. Otherwise poll.
         let may_have_changed = async {
             let not_before = tokio::time::Instant::now() + POLL_INTERVAL;
             if ready {
@@ -54,7 +56,7 @@ pub(super) async fn report_health(
         }
     }
 
-    set_status(&reporter, &services, false).await;
+    set_status(&reporter, &services, ServingStatus::NotServing).await;
     reporter.set_service_status("", ServingStatus::NotServing).await;
 
     if drain.wait_for(|drained| *drained).await.is_ok() {
@@ -64,8 +66,7 @@ pub(super) async fn report_health(
     }
 }
 
-async fn set_status(reporter: &HealthReporter, services: &BTreeSet<String>, ready: bool) {
-    let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
+async fn set_status(reporter: &HealthReporter, services: &BTreeSet<String>, status: ServingStatus) {
     for service in services {
         reporter.set_service_status(service, status).await;
     }

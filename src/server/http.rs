@@ -56,6 +56,7 @@ pub(super) async fn serve(listener: TcpListener, pages: MonitoringEndpoints) {
             }
         };
 
+        // If all slots are taken, close the connection by dropping it.
         let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else { continue };
         let pages = Arc::clone(&pages);
         tokio::spawn(async move {
@@ -64,12 +65,12 @@ pub(super) async fn serve(listener: TcpListener, pages: MonitoringEndpoints) {
                 async move { Ok::<_, Infallible>(response) }
             });
 
-            let served = http1::Builder::new()
+            let outcome = http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEADER_TIMEOUT)
                 .serve_connection(TokioIo::new(stream), answer)
                 .await;
-            if let Err(error) = served {
+            if let Err(error) = outcome {
                 tracing::debug!(%error, "a connection on the HTTP port ended early");
             }
 
@@ -81,18 +82,20 @@ pub(super) async fn serve(listener: TcpListener, pages: MonitoringEndpoints) {
 impl MonitoringEndpoints {
     fn handle(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
-            return page(StatusCode::METHOD_NOT_ALLOWED, TEXT, "only GET\n".to_owned());
+            return build_response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "only GET\n".to_owned());
         }
 
         match request.uri().path() {
-            "/livez" => page(StatusCode::OK, TEXT, "ok\n".to_owned()),
-            "/readyz" => self.ready(),
-            "/metrics" => self.metrics(),
-            _ => page(StatusCode::NOT_FOUND, TEXT, "/metrics /livez /readyz\n".to_owned()),
+            "/livez" => build_response(StatusCode::OK, TEXT, "ok\n".to_owned()),
+            "/readyz" => self.respond_with_readiness(),
+            "/metrics" => self.respond_with_metrics(),
+            _ => {
+                build_response(StatusCode::NOT_FOUND, TEXT, "/metrics /livez /readyz\n".to_owned())
+            }
         }
     }
 
-    fn ready(&self) -> Response<Full<Bytes>> {
+    fn respond_with_readiness(&self) -> Response<Full<Bytes>> {
         let (status, mut text) = match self.readiness.check() {
             Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
             Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
@@ -102,26 +105,30 @@ impl MonitoringEndpoints {
             text.push_str(&note);
             text.push('\n');
         }
-        page(status, TEXT, text)
+        build_response(status, TEXT, text)
     }
 
-    fn metrics(&self) -> Response<Full<Bytes>> {
+    fn respond_with_metrics(&self) -> Response<Full<Bytes>> {
         let mut text = String::new();
         match prometheus_client::encoding::text::encode(&mut text, &self.registry) {
-            Ok(()) => page(StatusCode::OK, OPENMETRICS, text),
+            Ok(()) => build_response(StatusCode::OK, OPENMETRICS, text),
             Err(error) => {
                 tracing::error!(
                     %error,
                     event = "monitoring.metrics_encoding_failed",
                     "the metrics can't be written"
                 );
-                page(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "no metrics\n".to_owned())
+                build_response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "no metrics\n".to_owned())
             }
         }
     }
 }
 
-fn page(status: StatusCode, content_type: HeaderValue, text: String) -> Response<Full<Bytes>> {
+fn build_response(
+    status: StatusCode,
+    content_type: HeaderValue,
+    text: String,
+) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, content_type);

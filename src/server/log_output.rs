@@ -13,7 +13,7 @@ const MAX_DELAY: Duration = Duration::from_secs(5);
 /// Records the condition of the log's destination in `fault`, and logs the number of dropped lines.
 /// Never returns.
 pub(super) async fn watch(fault: FaultReporter) {
-    let mut logged = 0;
+    let mut logged_drops = 0;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
 
@@ -21,25 +21,28 @@ pub(super) async fn watch(fault: FaultReporter) {
         let dropped = status.dropped;
         let is_delayed = status.delay > MAX_DELAY;
 
-        match status.error {
-            _ if is_delayed => fault.report(format!(
+        if is_delayed {
+            fault.report(format!(
                 "the reader of standard error is {} s behind; {dropped} lines were dropped",
                 status.delay.as_secs()
-            )),
-            Some(error) => fault.report(format!(
+            ));
+        } else if let Some(error) = status.error {
+            fault.report(format!(
                 "standard error can't be written: {error}; {dropped} lines were dropped"
-            )),
-            None => fault.clear(),
+            ));
+        } else {
+            fault.clear();
         }
 
-        // While writes fail, this line is dropped too and is repeated. That detects the recovery.
-        if dropped > logged && !is_delayed {
+        // While writes fail, this line is dropped too, so it is logged again at the next check. The
+        // repeated write is what detects that the destination has recovered.
+        if dropped > logged_drops && !is_delayed {
             tracing::error!(
                 total = dropped,
                 event = "log.lines_dropped",
                 "log lines were dropped, because standard error did not accept them"
             );
-            logged = dropped;
+            logged_drops = dropped;
         }
     }
 }

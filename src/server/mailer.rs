@@ -1,6 +1,6 @@
-//! Notifies a device's users by email of every disclosure of its keys, regardless of who requested
-//! the key, deciders of the requests that wait for them, people of their removal, and
-//! administrators of faults and of sensitive changes.
+//! Sends notification mail. A device's users are told of every disclosure of its keys, regardless
+//! of who requested the key. Deciders are told of the requests that wait for them, people are told
+//! when they are removed, and administrators are told of faults and of sensitive changes.
 
 mod access;
 mod addresses;
@@ -85,11 +85,14 @@ impl Mail {
         let subject: Arc<str> = subject.into();
         let body: Arc<str> = body.into();
 
-        let mut seen = BTreeSet::new();
-        addresses
-            .filter(|to| seen.insert(to.to_string().to_ascii_lowercase()))
-            .map(|to| Self::new(to, Arc::clone(&subject), Arc::clone(&body)))
-            .collect()
+        let mut recipients = BTreeSet::new();
+        let mut mails = Vec::new();
+        for to in addresses {
+            if recipients.insert(to.to_string().to_ascii_lowercase()) {
+                mails.push(Self::new(to, Arc::clone(&subject), Arc::clone(&body)));
+            }
+        }
+        mails
     }
 }
 
@@ -103,8 +106,7 @@ pub(super) struct Mailer {
 impl Mailer {
     /// Creates a mailer from the configuration, without connecting to the mail server.
     pub(super) fn new(config: &MailConfig) -> Result<Self, ConfigError> {
-        let from = config.from.parse();
-        let from = from.map_err(|error| {
+        let from = config.from.parse().map_err(|error| {
             invalid_setting("mail.from", format!("is not a valid address: {error}"))
         })?;
 
@@ -118,8 +120,9 @@ impl Mailer {
         self
     }
 
-    /// Returns the mail about the disclosure whose first audit record is `record`, one for each
-    /// distinct address of the users of its keys. The records of its other keys have no mail.
+    /// Returns the mails about the disclosure whose first audit record is `record`: one mail for
+    /// each distinct address of the users of the disclosed keys. A disclosure of several keys has
+    /// one record per key, and only the first record causes mail.
     async fn compose(
         &self,
         context: &Context,
@@ -130,7 +133,7 @@ impl Mailer {
 
         let mut host_name = Text::default();
         let mut users = Vec::new();
-        let mut notices = Vec::new();
+        let mut notices: Vec<Mail> = Vec::new();
         for disclosure in &records {
             let (name, notified) = context.affected_host_and_users(disclosure)?;
             host_name = name;
@@ -139,24 +142,29 @@ impl Mailer {
             for holder in notified.others {
                 let subject = format!(
                     "A recovery key that may open {} was shown",
-                    computer(&holder.host_name)
+                    describe_computer(&holder.host_name)
                 );
-                let body = holder_body(&subject, disclosure);
+                let body = format_holder_body(&subject, disclosure);
                 notices
                     .extend(self.address_to_each(&subject, &body, &holder.users, &domains).await);
             }
         }
 
-        let computer = computer(&host_name);
+        let computer = describe_computer(&host_name);
         let subject = match records.len() {
             1 => format!("The recovery key of {computer} was shown"),
             count => format!("{count} recovery keys of {computer} were shown"),
         };
-        let body = body(&subject, record, &records);
+        let body = format_disclosure_body(&subject, record, &records);
         let mut mails = self.address_to_each(&subject, &body, &users, &domains).await;
 
+        // Someone who already gets the full mail does not also get a holder's notice.
         let mut recipients: BTreeSet<_> = mails.iter().map(|mail| mail.to.to_string()).collect();
-        mails.extend(notices.into_iter().filter(|mail| recipients.insert(mail.to.to_string())));
+        for notice in notices {
+            if recipients.insert(notice.to.to_string()) {
+                mails.push(notice);
+            }
+        }
 
         Ok(mails)
     }
@@ -169,7 +177,8 @@ impl Mailer {
         users: &[User],
         domains: &UserDomains,
     ) -> Vec<Mail> {
-        Mail::for_each(subject, body, self.addresses.of_users(users, domains).await.into_iter())
+        let addresses = self.addresses.of_users(users, domains).await;
+        Mail::for_each(subject, body, addresses.into_iter())
     }
 
     /// Returns a mail with this text for each distinct address of the people who must act on it.
@@ -204,11 +213,14 @@ impl Mailer {
     }
 
     /// Builds the message of a mail (RFC 5322 and MIME).
-    fn message(&self, mail: &Mail) -> Result<Message, lettre::error::Error> {
-        // A Message-ID has no encoding for other characters.
-        let domain = Some(self.from.email.domain()).filter(|domain| domain.is_ascii());
+    fn build_message(&self, mail: &Mail) -> Result<Message, lettre::error::Error> {
+        // A Message-ID cannot contain non-ASCII characters, so use a placeholder for a non-ASCII
+        // domain.
+        let domain = self.from.email.domain();
+        let domain = if domain.is_ascii() { domain } else { "holdfast.invalid" };
+
         Message::builder()
-            .message_id(Some(format!("<{}@{}>", mail.id, domain.unwrap_or("holdfast.invalid"))))
+            .message_id(Some(format!("<{}@{domain}>", mail.id)))
             .from(self.from.clone())
             .to(mail.to.clone())
             .subject(&*mail.subject)
@@ -217,7 +229,8 @@ impl Mailer {
 
     /// Makes one attempt to send a mail, in a session of its own.
     async fn send(&self, mail: &Mail) -> Result<(), SendError> {
-        let message = self.message(mail).map_err(|error| SendError::Rejected(error.into()))?;
+        let message =
+            self.build_message(mail).map_err(|error| SendError::Rejected(error.into()))?;
 
         let (is_permanent, error) =
             match tokio::time::timeout(SESSION_TIMEOUT, self.transport.send(message)).await {
@@ -226,9 +239,10 @@ impl Mailer {
                 Err(elapsed) => (false, elapsed.into()),
             };
 
-        // A failed login is a permanent error too, and must not cost the recipient their mail.
-        let probe = tokio::time::timeout(SESSION_TIMEOUT, self.transport.test_connection());
-        Err(match probe.await {
+        // A failed login is also reported as a permanent error, but the mail must not be dropped
+        // because of it. Test the connection to tell a refusal of this mail from a failure of the
+        // mail server.
+        Err(match tokio::time::timeout(SESSION_TIMEOUT, self.transport.test_connection()).await {
             Ok(Ok(true)) if is_permanent => SendError::Rejected(error),
             Ok(Ok(true)) => SendError::Deferred(error),
             _ => SendError::Unavailable(error),
@@ -246,7 +260,7 @@ fn log_no_address(subject: &str) {
 }
 
 /// Returns how a mail refers to the computer with this host name.
-fn computer(host_name: &Text) -> String {
+fn describe_computer(host_name: &Text) -> String {
     match host_label(host_name).as_str() {
         "" => "your computer".to_owned(),
         label => format!("your computer \"{label}\""),
@@ -255,8 +269,10 @@ fn computer(host_name: &Text) -> String {
 
 /// Returns the first label of a host name, because mail clients turn a name with dots into a link.
 fn host_label(host_name: &Text) -> String {
-    // Imported names were never checked as host names.
+    // Sanitise the name first, because imported names were never validated as host names.
     let host_name = Text::host_name_lossy(host_name.as_str());
+
+    // The fallback is unreachable, because `split` always yields at least one part.
     host_name.as_str().split('.').next().unwrap_or_default().to_owned()
 }
 
@@ -270,16 +286,18 @@ fn is_disclosure(record: &AuditRecord) -> bool {
     record.action == AuditAction::Disclose && record.outcome == AuditOutcome::Ok
 }
 
-/// Returns the text about the disclosure that `record` begins and that consists of `records`. It
-/// omits the mount points, because a device could put a link into them.
-fn body(subject: &str, record: &AuditRecord, records: &[AuditRecord]) -> String {
+/// Returns the text of the mail about a disclosure. `records` are all its audit records, and
+/// `record` is the first. The text omits the mount points, because a device could put a link into
+/// them.
+fn format_disclosure_body(subject: &str, record: &AuditRecord, records: &[AuditRecord]) -> String {
     let recipient = Wording { form: Form::Short, ..Wording::default() }.caller(record);
     let channel = if record.is_self_service() { "by themselves" } else { "at the help desk" };
-    let ids = records
+    let id = records
         .iter()
         .filter_map(|record| record.protector)
-        .map(|id| id.to_string().to_uppercase());
-    let id = ids.collect::<Vec<_>>().join("\nKey ID:  ");
+        .map(|id| id.to_string().to_uppercase())
+        .collect::<Vec<_>>()
+        .join("\nKey ID:  ");
     let reason =
         record.reason.as_ref().map(|reason| reason_title(reason.code())).unwrap_or_default();
 
@@ -293,10 +311,10 @@ fn body(subject: &str, record: &AuditRecord, records: &[AuditRecord]) -> String 
     )
 }
 
-/// Returns the text for the users of another holder of a disclosed key. A host name is enough to
-/// become a holder, so the text has neither the requester, the reason nor the key's id and
-/// computer.
-fn holder_body(subject: &str, record: &AuditRecord) -> String {
+/// Returns the text for the users of another device that holds a disclosed key. A matching host
+/// name is enough to count as a holder, so the text does not reveal the requester, the reason, the
+/// key's id or the key's computer.
+fn format_holder_body(subject: &str, record: &AuditRecord) -> String {
     format!(
         "{subject}.\n\n\
          When:         {}\nAudit record: {}\n\n\

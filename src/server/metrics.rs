@@ -111,7 +111,7 @@ impl MetricWriter<'_> {
 }
 
 impl Sources {
-    fn raft(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+    fn write_raft(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let node = self.context.consensus().metrics();
         out.gauge("raft_term", "Current Raft term", node.term)?;
         out.gauge(
@@ -157,17 +157,18 @@ impl Sources {
             node.elections,
         )?;
 
+        let quorum_age_seconds = match self.context.consensus().time_since_quorum_contact() {
+            std::time::Duration::MAX => f64::INFINITY,
+            age => age.as_secs_f64(),
+        };
         out.seconds(
             "quorum_age_seconds",
             "Time since contact with a quorum was last confirmed; infinite if it never was",
-            match self.context.consensus().time_since_quorum_contact() {
-                std::time::Duration::MAX => f64::INFINITY,
-                age => age.as_secs_f64(),
-            },
+            quorum_age_seconds,
         )
     }
 
-    fn storage(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+    fn write_storage(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let node = self.context.consensus().metrics();
         out.counter("wal_fsyncs", "Syncs of the WAL to disk", node.wal_fsyncs)?;
         out.counter("wal_written_bytes", "Bytes written to the WAL", node.wal_written_bytes)?;
@@ -197,7 +198,7 @@ impl Sources {
         Ok(())
     }
 
-    fn service(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+    fn write_service(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let counters = self.context.counters();
         out.counter("disclosures", "Keys disclosed by this server", counters.disclosures())?;
         out.counter(
@@ -212,11 +213,11 @@ impl Sources {
             self.context.records_refused(),
         )?;
 
-        let until = self.renewal.leaf().not_after.as_millis() / 1000;
+        let expiry_seconds = self.renewal.leaf().not_after.as_millis() / 1000;
         out.gauge(
             "certificate_not_after_seconds",
             "Expiry time of this server's certificate, in seconds since the Unix epoch",
-            until,
+            expiry_seconds,
         )?;
 
         out.counter(
@@ -249,21 +250,22 @@ impl Sources {
         )
     }
 
-    fn certificates(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
-        // A state store failure stops the node elsewhere, and is logged there.
+    fn write_certificates(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+        // Skip these metrics if the state store fails. Other code logs the failure and stops the
+        // node.
         let Ok(LongLivedCertificates { signer, cas }) =
             LongLivedCertificates::load(&self.context, self.renewal.authorities())
         else {
             return Ok(());
         };
 
-        let seconds = |validity: ValidityPeriod| validity.end.as_millis() / 1000;
+        let expiry_in_seconds = |validity: ValidityPeriod| validity.end.as_millis() / 1000;
         if let Some(signer) = signer {
             out.gauge(
                 "escrow_signer_not_after_seconds",
                 "Expiry time of the escrow signer's certificate, in seconds since the Unix epoch; \
                  0 if devices already reject it and cannot escrow",
-                signer.map_or(0, seconds),
+                signer.map_or(0, expiry_in_seconds),
             )?;
         }
 
@@ -272,12 +274,12 @@ impl Sources {
             "Earliest expiry time among the trusted CAs of each kind, in seconds since the Unix \
              epoch",
             "ca",
-            cas.into_iter().map(|(name, validity)| (name, seconds(validity))),
+            cas.into_iter().map(|(name, validity)| (name, expiry_in_seconds(validity))),
         )
     }
 
-    fn audit(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
-        self.forwarding(out)?;
+    fn write_audit(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+        self.write_forwarding(out)?;
 
         let Some(syslog) = self.running.syslog.lock().clone() else { return Ok(()) };
         out.gauge(
@@ -309,28 +311,31 @@ impl Sources {
         )
     }
 
-    fn forwarding(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+    fn write_forwarding(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let forwarders: Vec<_> = self.running.forwarders.lock().values().cloned().collect();
         if forwarders.is_empty() {
             return Ok(());
         }
 
-        // A state store failure stops the node elsewhere, and is logged there.
+        // Skip a destination if the state store fails. Other code logs the failure and stops the
+        // node.
         let lags = forwarders
             .iter()
-            .filter_map(|forwarder| Some((forwarder.destination(), forwarder.lag().ok()?)));
+            .filter_map(|forwarder| Some((forwarder.destination(), forwarder.lag().ok()?)))
+            // The lag is rounded up, so that 0 means that no record waits.
+            .map(|(to, lag)| (to.as_str(), lag.as_secs() + u64::from(lag.subsec_nanos() > 0)));
         out.gauges(
             "audit_forward_lag_seconds",
             "Age of the oldest audit record not yet forwarded, by destination; 0 if all were \
              forwarded",
             "to",
-            // The lag is rounded up, so that 0 means that no record waits.
-            lags.map(|(to, lag)| (to.as_str(), lag.as_secs() + u64::from(lag.subsec_nanos() > 0))),
+            lags,
         )
     }
 
-    fn backups(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
-        // A state store failure stops the node elsewhere, and is logged there.
+    fn write_backups(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+        // Skip these metrics if the state store fails. Other code logs the failure and stops the
+        // node.
         let Ok(meta) = StateMeta::load(self.context.consensus().state_store()) else {
             return Ok(());
         };
@@ -348,11 +353,11 @@ impl Sources {
             meta.unplaced,
         )?;
 
-        let status = crate::backups::backup_status(
-            self.context.consensus().state_store(),
-            self.context.now(),
-        );
-        let Ok(status) = status.map(Option::unwrap_or_default) else { return Ok(()) };
+        let store = self.context.consensus().state_store();
+        let Ok(status) = crate::backups::backup_status(store, self.context.now()) else {
+            return Ok(());
+        };
+        let status = status.unwrap_or_default();
 
         out.gauge(
             "backup_newest_seconds",
@@ -368,7 +373,7 @@ impl Sources {
         )
     }
 
-    fn disclosure(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+    fn write_disclosure(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let counters = self.context.counters();
         out.counter(
             "disclosures_by_approval",
@@ -387,7 +392,7 @@ impl Sources {
         )?;
 
         let view = self.context.consensus().state_store();
-        // A state store failure stops the node elsewhere, and is logged there.
+        // Skip the rest if the state store fails. Other code logs the failure and stops the node.
         let Ok(meta) = StateMeta::load(view) else { return Ok(()) };
         let now = self.context.cluster_time();
         let until = meta.mass_recovery_until;
@@ -406,17 +411,18 @@ impl Sources {
 
         let limit = usize::try_from(limits::MAX_APPROVALS).unwrap_or(usize::MAX);
         let Ok(approvals) = query::approvals(view, None, limit) else { return Ok(()) };
-        let waiting = approvals
+        let waiting_count = approvals
             .iter()
-            .filter(|approval| approval.is_open(now) && approval.decision.is_none());
+            .filter(|approval| approval.is_open(now) && approval.decision.is_none())
+            .count();
         out.gauge(
             "approvals_waiting",
             "Approval requests in the cluster that await a decision",
-            u64::try_from(waiting.count()).unwrap_or(u64::MAX),
+            u64::try_from(waiting_count).unwrap_or(u64::MAX),
         )
     }
 
-    fn enrolment(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+    fn write_enrolment(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let counters = self.context.counters();
         out.counter("enrolments", "Devices enrolled by this server", counters.enrolments())?;
         out.counter(
@@ -430,7 +436,7 @@ impl Sources {
             counters.renewals(),
         )?;
 
-        // A state store failure stops the node elsewhere, and is logged there.
+        // Skip the rest if the state store fails. Other code logs the failure and stops the node.
         let Ok(meta) = StateMeta::load(self.context.consensus().state_store()) else {
             return Ok(());
         };
@@ -446,7 +452,7 @@ impl Sources {
         )
     }
 
-    fn network_unlock(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+    fn write_network_unlock(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let Some(endpoint) = self.running.network_unlock.lock().clone() else { return Ok(()) };
         out.gauge(
             "network_unlock_held",
@@ -462,7 +468,7 @@ impl Sources {
         )?)
     }
 
-    fn oidc(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+    fn write_oidc(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let Some(tokens) = self.running.tokens.borrow().clone() else { return Ok(()) };
 
         self.tokens.encode(&mut out.0)?;
@@ -486,23 +492,23 @@ impl Sources {
 impl Collector for Sources {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut out = MetricWriter(encoder);
-        self.raft(&mut out)?;
-        self.storage(&mut out)?;
-        self.service(&mut out)?;
-        self.root_key(&mut out)?;
-        self.certificates(&mut out)?;
-        self.renewals(&mut out)?;
-        self.audit(&mut out)?;
-        self.backups(&mut out)?;
-        self.disclosure(&mut out)?;
-        self.changes(&mut out)?;
-        self.settings(&mut out)?;
-        self.faults(&mut out)?;
-        self.retention(&mut out)?;
-        self.sync(&mut out)?;
-        self.enrolment(&mut out)?;
-        self.oidc(&mut out)?;
-        self.network_unlock(&mut out)?;
-        self.ports(&mut out)
+        self.write_raft(&mut out)?;
+        self.write_storage(&mut out)?;
+        self.write_service(&mut out)?;
+        self.write_root_key(&mut out)?;
+        self.write_certificates(&mut out)?;
+        self.write_renewals(&mut out)?;
+        self.write_audit(&mut out)?;
+        self.write_backups(&mut out)?;
+        self.write_disclosure(&mut out)?;
+        self.write_changes(&mut out)?;
+        self.write_settings(&mut out)?;
+        self.write_faults(&mut out)?;
+        self.write_retention(&mut out)?;
+        self.write_sync(&mut out)?;
+        self.write_enrolment(&mut out)?;
+        self.write_oidc(&mut out)?;
+        self.write_network_unlock(&mut out)?;
+        self.write_ports(&mut out)
     }
 }

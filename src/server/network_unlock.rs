@@ -25,13 +25,13 @@ pub(crate) use limits::UnlockLimits;
 /// Maximum number of connections that wait to be accepted. The machines of a site boot together,
 /// and each connection beyond the backlog is delayed by a second or more.
 const BACKLOG: u32 = 4096;
-/// Interval between the checks that the state has this server's address.
+/// Interval between checks that the replicated state contains this server's address.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of the last attempt to publish the address; `None` during the first attempt.
 type Announcement = Option<Result<(), String>>;
 
-/// The open port. Dropping it ends its thread, without waiting for that.
+/// The open port. Dropping it tells its thread to end, but does not wait for the thread.
 pub(crate) struct UnlockPort {
     pub(crate) endpoint: Arc<UnlockEndpoint>,
     announcement: watch::Receiver<Announcement>,
@@ -51,10 +51,14 @@ impl UnlockPort {
         let port = Self { endpoint: Arc::clone(&endpoint), announcement, stop };
 
         std::thread::Builder::new().name("network-unlock".to_owned()).spawn(move || {
-            // Sending fails only if the server is stopping, and then `stopped` ends the thread.
+            // Errors of `bound.send` are ignored. Sending fails only if the server is stopping, and
+            // in that case `stopped` ends the thread.
             let BoundPort { runtime, listener, local } = match bind(config.unlock_listen()) {
                 Ok(parts) => parts,
-                Err(error) => return bound.send(Err(error)).unwrap_or_default(),
+                Err(error) => {
+                    bound.send(Err(error)).unwrap_or_default();
+                    return;
+                }
             };
             bound.send(Ok(())).unwrap_or_default();
 
@@ -68,6 +72,7 @@ impl UnlockPort {
                 }
             });
 
+            // Drop `stopped` last: `close` takes that as the sign that all sockets are closed.
             drop((runtime, endpoint));
             drop(stopped);
         })?;
@@ -103,8 +108,8 @@ fn bind(address: SocketAddr) -> io::Result<BoundPort> {
     Ok(BoundPort { runtime, listener, local })
 }
 
-/// Publishes the address whenever the state lacks it. One success is not enough, because the local
-/// state may be stale at the start, or be replaced later.
+/// Publishes the address whenever the replicated state lacks it. The check repeats after a success,
+/// because the local state may be stale at the start, or be replaced later.
 async fn keep_announced(
     endpoint: &UnlockEndpoint,
     address: &str,
@@ -119,9 +124,10 @@ async fn keep_announced(
             endpoint.context.report_fault(fault);
         }
 
-        announced.send_replace(Some(result.map_err(|error| {
+        let announcement = result.map_err(|error| {
             format!("network_unlock_address: publishing {address} failed: {}", with_causes(&error))
-        })));
+        });
+        announced.send_replace(Some(announcement));
         tokio::time::sleep(ANNOUNCE_INTERVAL).await;
     }
 }

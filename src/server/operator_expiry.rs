@@ -1,5 +1,5 @@
-//! Shares the expiry of certificates between the servers, and keeps that of the users' certificates
-//! across restarts.
+//! Shares the expiry times of certificates between the servers, and stores the expiry times of the
+//! users' certificates across restarts.
 //!
 //! A user's certificate is known at first only to the server that the user called. The servers list
 //! what they know in their status reports, and each merges the others' lists into its own when it
@@ -24,9 +24,9 @@ const PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between attempts to store the list after a failure.
 const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The content of the file: for each certificate, the user, the first fingerprint, whether it was
-/// seen in a browser, and the expiry and the start of the warnings in milliseconds since the Unix
-/// epoch.
+/// The content of the file, with one entry for each certificate. The fields are: the user, the
+/// first fingerprint, whether the certificate was seen in a browser, its expiry time, and the time
+/// at which warnings start. Both times are in milliseconds since the Unix epoch.
 type Stored = Vec<(String, String, bool, u64, u64)>;
 
 /// Keeps the certificates in this server's status reports up to date.
@@ -34,8 +34,9 @@ pub(super) async fn publish(context: Arc<Context>, tls: Arc<TlsReloader>) {
     let mut reloads = tls.watch_leaf();
     let mut users = context.operator_certificates().subscribe();
     loop {
-        let known = own_certificates(&context, &tls.leaf(), tls.portal_expiry(), tls.authorities());
-        context.consensus().set_certificates(known);
+        let certificates =
+            own_certificates(&context, &tls.leaf(), tls.portal_expiry(), tls.authorities());
+        context.consensus().set_certificates(certificates);
 
         tokio::select! {
             Ok(()) = reloads.changed() => {}
@@ -46,7 +47,7 @@ pub(super) async fn publish(context: Arc<Context>, tls: Arc<TlsReloader>) {
 }
 
 /// Loads the stored list, and then stores every change.
-pub(super) async fn keep(context: Arc<Context>, data_dir: PathBuf) {
+pub(super) async fn load_and_keep_stored(context: Arc<Context>, data_dir: PathBuf) {
     let stored = load(&data_dir.join(FILE)).unwrap_or_else(|error| {
         log_fault(&error);
         Stored::new()
@@ -71,8 +72,10 @@ pub(super) async fn keep(context: Arc<Context>, data_dir: PathBuf) {
 async fn store_changes(context: &Context, mut stored: Stored) {
     let mut changes = context.operator_certificates().subscribe();
     loop {
-        let known = context.operator_certificates().all().into_iter();
-        let known: Stored = known
+        let entries: Stored = context
+            .operator_certificates()
+            .all()
+            .into_iter()
             .map(|(SeenCertificate { name, fingerprint, usage }, expiry)| {
                 let not_after = expiry.not_after.as_millis();
                 let due_from = expiry.due_from.as_millis();
@@ -81,27 +84,29 @@ async fn store_changes(context: &Context, mut stored: Stored) {
             })
             .collect();
 
-        if known != stored {
-            match store(context, &known).await {
-                Ok(()) => stored = known,
+        if entries != stored {
+            match store(context, &entries).await {
+                Ok(()) => stored = entries,
                 Err(error) => log_fault(&error),
             }
         }
 
-        // The timeout repeats a failed write, and the sender outlives this task.
+        // Wait for a change, or for the timeout so that a failed write is retried. The result can
+        // be ignored, because the sender outlives this task.
         drop(tokio::time::timeout(STORE_RETRY_INTERVAL, changes.changed()).await);
     }
 }
 
 fn load(path: &Path) -> io::Result<Stored> {
     match std::fs::read(path) {
+        Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Stored::new()),
-        read => Ok(serde_json::from_slice(&read?)?),
+        Err(error) => Err(error),
     }
 }
 
-async fn store(context: &Context, known: &Stored) -> io::Result<()> {
-    context.consensus().write_file(FILE, serde_json::to_vec(known)?).await
+async fn store(context: &Context, entries: &Stored) -> io::Result<()> {
+    context.consensus().write_file(FILE, serde_json::to_vec(entries)?).await
 }
 
 fn log_fault(error: &io::Error) {

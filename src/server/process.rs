@@ -82,14 +82,15 @@ async fn load_and_serve(
     consensus: Handle,
     max_state_version: StateVersion,
 ) -> u8 {
-    // The first process of a container ignores signals until it has installed a handler.
+    // Install the handlers first: the first process of a container ignores signals until it has
+    // installed a handler.
     let stop = match stop_signal(args.exit_with_stdin) {
         Ok(stop) => stop.shared(),
         Err(error) => return report_error(&error, EXIT_START_FAILED),
     };
 
-    let loaded = unless_stopped(startup::load(args.sources.clone()), stop.clone()).await;
-    let (config, credentials) = match loaded {
+    let load_result = unless_stopped(startup::load(args.sources.clone()), stop.clone()).await;
+    let (config, credentials) = match load_result {
         Some(Ok(files)) => files,
         Some(Err(LoadError::Invalid(error))) => return report_error(&*error, EXIT_USAGE),
         Some(Err(LoadError::Unavailable(error))) => return report_error(&error, EXIT_START_FAILED),
@@ -101,7 +102,7 @@ async fn load_and_serve(
     }
 
     let clock = Arc::new(SystemClock);
-    let ended = serve_node(
+    let outcome = serve_node(
         config,
         credentials,
         Some(args.sources),
@@ -122,10 +123,10 @@ async fn load_and_serve(
             );
             return EXIT_STOPPED;
         }
-        reexec(&ended);
+        reexec(&outcome);
     }
 
-    report_outcome(ended)
+    report_outcome(outcome)
 }
 
 /// Sets up the log, the protection of the memory and the handling of panics.
@@ -156,8 +157,8 @@ fn set_up_process(config: &Config) -> Result<(), Box<dyn Error>> {
 }
 
 /// Logs why the server ended, unless it was stopped, and returns the exit code.
-fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> u8 {
-    match ended {
+fn report_outcome(outcome: Result<Outcome, Box<dyn Error + Send + Sync>>) -> u8 {
+    match outcome {
         Ok(Outcome::Stopped) => EXIT_STOPPED,
         Ok(Outcome::Fenced) => {
             let reason = LayoutError::Fenced;
@@ -196,8 +197,8 @@ fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> u8 {
 
 /// Restarts the server in the same process with `exec`. Returns only if the server was stopped on
 /// request, in which case it is not restarted, or if `exec` fails.
-fn reexec(ended: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
-    let error = match ended {
+fn reexec(outcome: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
+    let error = match outcome {
         Ok(Outcome::Stopped | Outcome::Fenced) => return,
         Ok(Outcome::Failed(reason)) => reason.clone(),
         Err(error) => with_causes(error.as_ref()),
@@ -210,9 +211,9 @@ fn reexec(ended: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
     );
     telemetry::stderr_queue().flush_before_exit();
 
-    let failed = Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
+    let exec_error = Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
     tracing::error!(
-        error = %failed,
+            error = %exec_error,
         event = "server.restart_failed",
         "restarting the server failed"
     );
@@ -220,7 +221,8 @@ fn reexec(ended: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
 
 /// Opens a node's data directory and serves its ports until `stop` completes or the node fails.
 /// Raft runs on the runtime `consensus`. Unlike [`run`], this changes nothing about the process.
-/// With `sources`, the server reports a configuration with which it would not start again.
+/// If `sources` is given, the server watches these configuration sources, and reports a fault if
+/// it could not start again with them.
 ///
 /// The future is boxed so that the server is not compiled again in each crate that awaits it.
 pub fn serve_node(
@@ -256,13 +258,15 @@ async fn start_and_serve(
     let stop = stop.shared();
 
     let node_config = config.clone();
-    let started = async {
-        let options = move || node_config.node_options(max_state_version);
-        let options = startup::wait_for("the certificate files", options).await?;
-        let node = consensus.spawn(Node::start(StdFs, options, Arc::clone(&clock)));
-        Ok::<_, Box<dyn Error + Send + Sync>>(node.await?)
+    let start_node = async {
+        let options = startup::wait_for("the certificate files", move || {
+            node_config.node_options(max_state_version)
+        })
+        .await?;
+        let start_result = consensus.spawn(Node::start(StdFs, options, Arc::clone(&clock))).await?;
+        Ok::<_, Box<dyn Error + Send + Sync>>(start_result)
     };
-    let node = match unless_stopped(started, stop.clone()).await.transpose()? {
+    let node = match unless_stopped(start_node, stop.clone()).await.transpose()? {
         None => return Ok(Outcome::Stopped),
         Some(Err(StartError::Layout(LayoutError::Fenced))) => return Ok(Outcome::Fenced),
         Some(node) => node?,
@@ -270,7 +274,7 @@ async fn start_and_serve(
 
     // Close nothing after a fatal error. The storage engine syncs its file when it is closed, and
     // panics if the disk has failed.
-    let open = ManuallyDrop::new(node.clone());
+    let open_node = ManuallyDrop::new(node.clone());
 
     let mut watcher = tokio::task::JoinSet::new();
     if let Some(sources) = sources {
@@ -278,12 +282,12 @@ async fn start_and_serve(
         watcher.spawn(crate::faults::watch_configuration(sources, config.clone(), faults));
     }
 
-    let ended = Server::new(config, node, credentials, clock).serve(listeners, stop).await;
-    if !matches!(ended, Ok(Outcome::Failed(_))) {
-        drop(ManuallyDrop::into_inner(open));
+    let outcome = Server::new(config, node, credentials, clock).serve(listeners, stop).await;
+    if !matches!(outcome, Ok(Outcome::Failed(_))) {
+        drop(ManuallyDrop::into_inner(open_node));
     }
 
-    Ok(ended?)
+    Ok(outcome?)
 }
 
 /// Runs a step of the start. Returns `None` if the step has not finished soon after `stop`.
@@ -316,13 +320,13 @@ fn stop_signal(with_stdin: bool) -> std::io::Result<impl Future<Output = ()> + S
 /// Waits for the end of standard input. The read runs on a dedicated thread because it cannot be
 /// cancelled.
 async fn end_of_stdin() {
-    let (ended, end) = tokio::sync::oneshot::channel();
+    let (sender, receiver) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
         drop(std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink()));
-        drop(ended);
+        drop(sender);
     });
     // Nothing is ever sent. Dropping the sender is the signal.
-    drop::<Result<(), _>>(end.await);
+    drop::<Result<(), _>>(receiver.await);
 }
 
 /// Installs a panic hook that ends the process, because a server with a dead task must not appear

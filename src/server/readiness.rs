@@ -41,9 +41,10 @@ impl Readiness {
 
         let node = self.context.consensus();
         if !node.initialized() {
-            let reason = node.rejection_reason();
-            return Err(reason
-                .unwrap_or_else(|| "not initialised: the node is in no cluster yet".to_owned()));
+            let reason = node
+                .rejection_reason()
+                .unwrap_or_else(|| "not initialised: the node is in no cluster yet".to_owned());
+            return Err(reason);
         }
         if !node.knows_leader() {
             let reason =
@@ -62,8 +63,9 @@ impl Readiness {
         self.check_started()
     }
 
-    /// Checks that the steps between a start and the first disclosure have ended. A node that stays
-    /// sealed is ready afterwards, because it accepts escrows.
+    /// Checks that the node has finished starting: it has caught up with the log, tried to unseal,
+    /// and compared its checkpoints. A node that stays sealed still becomes ready, because it
+    /// accepts escrows.
     fn check_started(&self) -> Result<(), String> {
         let node = self.context.consensus();
         if node.is_catching_up() {
@@ -107,8 +109,8 @@ impl Readiness {
 
         let expiry = self.expiry();
         if expiry.is_due(self.context.now()) {
-            let at = time(expiry.not_after.as_millis());
-            notes.push(format!("this server's certificate expires at {at}"));
+            let end = time(expiry.not_after.as_millis());
+            notes.push(format!("this server's certificate expires at {end}"));
         }
 
         notes

@@ -48,20 +48,26 @@ impl Renewer {
         let mut last_fault = None;
 
         loop {
-            let renewed = self.renew_if_due().await;
-            is_stored &= renewed != Ok(true);
-            let stored = if is_stored { Ok(()) } else { self.store().await };
-            is_stored = stored.is_ok();
+            let renewal = self.renew_if_due().await;
+            if renewal == Ok(true) {
+                is_stored = false;
+            }
+            let storage = if is_stored { Ok(()) } else { self.store().await };
+            is_stored = storage.is_ok();
 
-            let result = renewed.and(stored);
-            self.context.consensus().faults().record(FaultKind::CertificateRenewal, &result);
+            let result = renewal.and(storage);
+            self.context
+                .consensus()
+                .faults()
+                .report_or_clear(FaultKind::CertificateRenewal, &result);
             let fault = result.err();
             if fault != last_fault {
                 self.log_change(fault.as_deref());
                 last_fault = fault;
             }
 
-            // The timeout is the usual way to continue, and the sender outlives this task.
+            // Wait for a reload or, usually, for the timeout. The result can be ignored, because
+            // the sender outlives this task.
             drop(tokio::time::timeout(POLL_INTERVAL, reloads.changed()).await);
         }
     }
@@ -89,13 +95,15 @@ impl Renewer {
         }
 
         let mut faults = Vec::new();
-        for status in self.context.consensus().statuses(false).await.members {
+        let query_members = false;
+        for status in self.context.consensus().statuses(query_members).await.members {
             let member = status.member;
             if member.id == self.config.node_id {
                 continue;
             }
-            match self.ask(&member, &identity).await.and_then(|key| open(&identity, &key, now)) {
-                Ok(renewed) => return self.apply(renewed, &member),
+            let key = self.request_renewal_key(&member, &identity).await;
+            match key.and_then(|key| decrypt_renewed_identity(&identity, &key, now)) {
+                Ok(new_identity) => return self.apply(new_identity, &member),
                 Err(reason) => faults.push(format!("node {}: {reason}", member.id)),
             }
         }
@@ -110,42 +118,52 @@ impl Renewer {
         Err(faults.join("; "))
     }
 
-    async fn ask(&self, member: &Member, identity: &Identity) -> Result<RenewalKey, String> {
+    async fn request_renewal_key(
+        &self,
+        member: &Member,
+        identity: &Identity,
+    ) -> Result<RenewalKey, String> {
         let node_ca = self.tls.authorities().node();
         let cluster = self.config.cluster_id;
-        let tls = renewal_client_config(&node_ca, identity, cluster, member.id);
-        let connector = Connector::new(tls.map_err(|error| with_causes(&error))?, REQUEST_TIMEOUT);
+        let tls = renewal_client_config(&node_ca, identity, cluster, member.id)
+            .map_err(|error| with_causes(&error))?;
+        let connector = Connector::new(tls, REQUEST_TIMEOUT);
 
-        let endpoint = Endpoint::from_shared(format!("http://{}", member.peer_address));
-        let endpoint = endpoint.map_err(|error| with_causes(&error))?;
+        let endpoint = Endpoint::from_shared(format!("http://{}", member.peer_address))
+            .map_err(|error| with_causes(&error))?;
         let mut client = RenewalServiceClient::new(endpoint.connect_with_connector_lazy(connector));
 
         let call = client.get_renewal_key(pb::GetRenewalKeyRequest {});
-        let response = tokio::time::timeout(2 * REQUEST_TIMEOUT, call).await;
-        let response = response.map_err(|_| "no response in time".to_owned())?;
-        let response = response.map_err(|status| status.message().to_owned())?.into_inner();
+        let response = tokio::time::timeout(2 * REQUEST_TIMEOUT, call)
+            .await
+            .map_err(|_| "no response in time".to_owned())?
+            .map_err(|status| status.message().to_owned())?
+            .into_inner();
 
-        let key = RenewalKey::from_parts(response.period, &response.key);
-        key.ok_or_else(|| "its renewal key is malformed".to_owned())
+        RenewalKey::from_parts(response.period, &response.key)
+            .ok_or_else(|| "its renewal key is malformed".to_owned())
     }
 
-    fn apply(&self, renewed: Identity, from: &Member) -> Result<bool, String> {
-        let until = renewed.leaf().not_after;
-        let applied = self.tls.apply_renewal(&self.config, self.context.consensus(), renewed);
-        let applied = applied.map_err(|error| with_causes(&error))?;
-        if applied {
+    fn apply(&self, new_identity: Identity, from: &Member) -> Result<bool, String> {
+        let until = new_identity.leaf().not_after;
+        let is_applied = self
+            .tls
+            .apply_renewal(&self.config, self.context.consensus(), new_identity)
+            .map_err(|error| with_causes(&error))?;
+        if is_applied {
             tracing::info!(%until, from = from.id.get(), "renewed this server's certificate");
         }
-        Ok(applied)
+        Ok(is_applied)
     }
 
     /// Stores the current certificate for the next start, and for the commands on this host.
     async fn store(&self) -> Result<(), String> {
         let pem: String =
             self.tls.identity().chain().iter().map(|der| certificate_pem(der)).collect();
-        let stored =
-            self.context.consensus().write_file(RENEWED_CERTIFICATE_FILE, pem.into()).await;
-        stored
+        self.context
+            .consensus()
+            .write_file(RENEWED_CERTIFICATE_FILE, pem.into())
+            .await
             .map_err(|error| format!("the new certificate is in use, but not stored: {error}"))?;
 
         if self.config.portal.as_ref().is_some_and(|portal| portal.cert == self.config.tls.cert) {
@@ -155,9 +173,15 @@ impl Renewer {
     }
 }
 
-/// Decrypts the certificate that a member's key is for, and checks that it is the expected one.
-fn open(identity: &Identity, key: &RenewalKey, now: Timestamp) -> Result<Identity, String> {
-    // A certificate from the far future would outlast a denial of this server by years.
+/// Decrypts the renewed certificate that a member's key unlocks, after checking that the key is for
+/// an expected period.
+fn decrypt_renewed_identity(
+    identity: &Identity,
+    key: &RenewalKey,
+    now: Timestamp,
+) -> Result<Identity, String> {
+    // Refuse a key for the far future, because its certificate would stay valid for years after
+    // this server has been denied.
     if key.period > RenewalPeriod::at(now).next() {
         return Err("its clock is more than a month ahead".to_owned());
     }

@@ -19,8 +19,9 @@ use archive::ArchiveError;
 
 /// Interval at which the task checks whether a pass is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between two passes over the deletions and the oldest audit records, in milliseconds.
-/// A change of the settings or a counted day starts a pass at once.
+/// Interval between two passes over the deletions and the oldest audit records, in milliseconds. A
+/// pass starts at once if the settings change, or if another day of the waiting periods has been
+/// counted.
 const PASS_INTERVAL_MS: u64 = 3_600_000;
 /// Delay before a pass that failed is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -42,6 +43,12 @@ impl Blocked {
         (Self::Hold, "legal-hold"),
         (Self::Feed, "feed-behind"),
     ];
+}
+
+/// The time of a completed pass, and the settings that it applied.
+struct Pass {
+    time: Timestamp,
+    settings: Settings,
 }
 
 /// The retention task: its configuration and the result of its last pass.
@@ -99,11 +106,8 @@ impl Retention {
         }
     }
 
-    /// Runs a pass if one is due. `last_pass` holds the time and the settings of the previous one.
-    async fn poll(
-        &self,
-        last_pass: &mut Option<(Timestamp, Settings)>,
-    ) -> Result<(), ServiceError> {
+    /// Runs a pass if one is due, and records it in `last_pass`.
+    async fn poll(&self, last_pass: &mut Option<Pass>) -> Result<(), ServiceError> {
         if !self.context.applies_retention()? {
             *last_pass = None;
             *self.blocked.lock() = None;
@@ -114,31 +118,34 @@ impl Retention {
         let now = self.context.now();
         let settings =
             query::settings(self.context.consensus().state_store(), &[SettingGroup::Retention])?;
-        let is_recent = |(at, known): &(Timestamp, Settings)| {
-            at.as_millis().abs_diff(now.as_millis()) < PASS_INTERVAL_MS && *known == settings
-        };
-        if !is_new_day && last_pass.as_ref().is_some_and(is_recent) {
+        let is_recent = last_pass.as_ref().is_some_and(|pass| {
+            pass.time.as_millis().abs_diff(now.as_millis()) < PASS_INTERVAL_MS
+                && pass.settings == settings
+        });
+        if !is_new_day && is_recent {
             return Ok(());
         }
 
+        // Forget the last pass first, so that the next poll repeats this pass if it fails.
         *last_pass = None;
         self.context.advance_deletions().await?;
 
         let blocked = match settings.days("retention.audit_days") {
             Some(days) => {
-                let verified = self.context.consensus().current_meta().verified_days(now, days);
-                self.archive_old_records(verified).await?
+                let verified_time =
+                    self.context.consensus().current_meta().verified_days(now, days);
+                self.archive_old_records(verified_time).await?
             }
             None => None,
         };
 
-        *last_pass = Some((now, settings));
+        *last_pass = Some(Pass { time: now, settings });
         *self.blocked.lock() = blocked;
         Ok(())
     }
 
-    /// Archives and drops the audit records whose retention period has ended, and logs and returns
-    /// what keeps the rest.
+    /// Archives and drops the audit records whose retention period has ended. If some of them must
+    /// be kept, logs and returns the reason.
     async fn archive_old_records(&self, now: Timestamp) -> Result<Option<Blocked>, ServiceError> {
         let location = self.location.borrow().clone();
         let Some(location) = &location else {
@@ -150,7 +157,8 @@ impl Retention {
             return Ok(Some(Blocked::NoLocation));
         };
 
-        // Records expire at midnight UTC, so that a day gives one archive and not one each hour.
+        // Let records expire only at midnight UTC. This produces one archive per day instead of one
+        // per hourly pass.
         let midnight = Timestamp::from_millis(now.as_millis() / DAY_MS * DAY_MS);
         loop {
             let feeds = query::feeds(self.context.consensus().state_store())?;
@@ -179,6 +187,7 @@ impl Retention {
                 }
             }
 
+            // Only a full batch can be followed by more records to archive.
             if prefix.records.len() < limits::MAX_ARCHIVED_RECORDS {
                 return Ok(prefix.blocker.map(report_blocker));
             }

@@ -83,8 +83,8 @@ impl Listeners {
             client: listen("client_listen", config.client_listen)?,
             peer: listen("peer_listen", config.peer_listen)?,
             http: listen("http_listen", config.http_listen)?,
-            portal: listen_if("portal_listen", config.portal_listen)?,
-            self_service: listen_if(
+            portal: listen_if_configured("portal_listen", config.portal_listen)?,
+            self_service: listen_if_configured(
                 "portal_self_service_listen",
                 config.portal_self_service_listen,
             )?,
@@ -92,7 +92,7 @@ impl Listeners {
     }
 }
 
-fn listen_if(
+fn listen_if_configured(
     key: &'static str,
     address: Option<SocketAddr>,
 ) -> Result<Option<TcpListener>, ServeError> {
@@ -162,9 +162,10 @@ impl Server {
 
         node.set_root_key_source(config.root_key_source());
         let key_file = config.auto_unseal_key_file.clone();
-        let sealing = Sealing::new(cluster, key_file, config.data_dir.clone());
-        let sealing = sealing.with_command(UnsealCommand::new(&config.auto_unseal_command));
-        let sealing = Arc::new(sealing.asking_peers(config.peer_unseal));
+        let sealing = Sealing::new(cluster, key_file, config.data_dir.clone())
+            .with_command(UnsealCommand::new(&config.auto_unseal_command))
+            .asking_peers(config.peer_unseal);
+        let sealing = Arc::new(sealing);
 
         let reports = Arc::new(ReportService::new(Arc::clone(&context)));
         let fence = Fence::new(context.clone(), sealing.clone(), credentials.authorities.clone());
@@ -184,8 +185,10 @@ impl Server {
             public_descriptors().map_err(|error| ServeError::Descriptors(error.to_string()))?;
         let reporter = HealthReporter::new();
         let rpc = RpcMetrics::new(method_names(&descriptors));
-        let [client_port, peer_port] = <[Arc<ConnectionCounters>; 2]>::default();
-        let [portal_port, self_service_port] = <[Arc<PortCounters>; 2]>::default();
+        let client_port = Arc::<ConnectionCounters>::default();
+        let peer_port = Arc::<ConnectionCounters>::default();
+        let portal_port = Arc::<PortCounters>::default();
+        let self_service_port = Arc::<PortCounters>::default();
 
         let mut background = JoinSet::new();
         let renewal = self.spawn_certificate_watchers(&mut background)?;
@@ -207,6 +210,7 @@ impl Server {
         let running = Arc::<RunningServices>::default();
         let token_metrics = TokenMetrics::default();
         background.spawn(self.former_server_watcher(&renewal, &running).run());
+        let retention = self.spawn_retention(&mut background, &running);
 
         let sources = metrics::Sources {
             context: Arc::clone(&self.context),
@@ -215,21 +219,27 @@ impl Server {
             peer_port: Arc::clone(&peer_port),
             portal_ports: [Arc::clone(&portal_port), Arc::clone(&self_service_port)],
             renewal: Arc::clone(&renewal),
-            retention: self.spawn_retention(&mut background, &running),
+            retention,
             running: Arc::clone(&running),
             tokens: token_metrics.clone(),
         };
         background.spawn(self.monitor(&sources, &rpc).run());
         let registry = metrics::registry(sources, &rpc);
 
-        let peer = self.peer_routes(&mut background, &renewal);
-        let peer = self.peer_server(listeners.peer, peer, peer_port, &renewal);
-        background.spawn_on(peer, self.node.runtime());
+        let peer_routes = self.peer_routes(&mut background, &renewal);
+        let peer_server = self.peer_server(listeners.peer, peer_routes, peer_port, &renewal);
+        background.spawn_on(peer_server, self.node.runtime());
 
         let logins = self.login_services(listeners.portal.as_ref(), &renewal, &running);
         let routes = self.api(reporter, descriptors, &renewal, logins, Arc::clone(&running))?;
         let api = SharedApi { routes, rpc, bearer: self.bearer(&running, token_metrics) };
-        let ports = [(listeners.portal, portal_port), (listeners.self_service, self_service_port)];
+        let ports = portal::PortalListeners {
+            internal: portal::PortalListener { socket: listeners.portal, counters: portal_port },
+            self_service: portal::PortalListener {
+                socket: listeners.self_service,
+                counters: self_service_port,
+            },
+        };
         let (pages, portal) =
             self.portal_server(ports, &renewal, api.clone(), &running, drain.clone());
 
@@ -240,8 +250,10 @@ impl Server {
         background
             .spawn(http::serve(listeners.http, http::MonitoringEndpoints { registry, readiness }));
         let clients = self.client_server(listeners.client, &renewal, client_port, api, drain);
-        let clients = tokio::spawn(futures::future::join(clients, portal).map(drop));
-        self.announce();
+        let clients = tokio::spawn(async move {
+            futures::future::join(clients, portal).await;
+        });
+        self.log_serving();
 
         let closing = self.close(stopping, drained, clients);
         Ok(self.run_until(stop.then(|()| closing), settings, background).await)
@@ -281,12 +293,15 @@ impl Server {
         background.spawn(self.watch_tls_files(&renewal));
         background.spawn(self.watch_agent_cas(&renewal));
 
-        let context = || Arc::clone(&self.context);
-        let tls = || Arc::clone(&renewal);
-        background.spawn(Renewer::new(context(), tls(), self.config.clone()).run());
-        background.spawn(expiry::watch(context(), tls()));
-        background.spawn(operator_expiry::publish(context(), tls()));
-        background.spawn(operator_expiry::keep(context(), self.config.data_dir.clone()));
+        let clone_context = || Arc::clone(&self.context);
+        let clone_renewal = || Arc::clone(&renewal);
+        background.spawn(Renewer::new(clone_context(), clone_renewal(), self.config.clone()).run());
+        background.spawn(expiry::watch(clone_context(), clone_renewal()));
+        background.spawn(operator_expiry::publish(clone_context(), clone_renewal()));
+        background.spawn(operator_expiry::load_and_keep_stored(
+            clone_context(),
+            self.config.data_dir.clone(),
+        ));
         Ok(renewal)
     }
 
@@ -354,7 +369,7 @@ impl Server {
         Watcher { context, tls: Arc::clone(tls), checks }
     }
 
-    fn announce(&self) {
+    fn log_serving(&self) {
         tracing::info!(
             node_id = self.config.node_id.get(),
             cluster_id = %self.config.cluster_id,
@@ -445,8 +460,7 @@ async fn first_of<T>(left: impl Future<Output = T>, right: impl Future<Output = 
 
 /// Returns the names of the API's gRPC services.
 fn service_names(descriptors: &FileDescriptorSet) -> BTreeSet<String> {
-    let methods = method_names(descriptors);
-    let mut names: BTreeSet<String> = methods
+    let mut names: BTreeSet<String> = method_names(descriptors)
         .iter()
         .filter_map(|method| method.split_once('/').map(|(service, _)| service.to_owned()))
         .collect();

@@ -46,23 +46,31 @@ pub(super) async fn load(sources: ConfigSources) -> Result<(Config, Credentials)
     let subject = format!("the configuration file {}", path.display());
     let layer = wait_for(&subject, move || sources.merge()).await?.map_err(invalid)?;
 
+    // Try to open each file first, so that a failing file system is reported as `Unavailable`. A
+    // wrong path is reported as `Invalid` by `load_certificates` below.
     for (key, path) in certificate_files(&layer) {
         let subject = format!("{key} ({})", path.display());
-        let opened = wait_for(&subject, move || File::open(path).map(drop)).await?;
-        if let Some(error) = opened.err().filter(|error| !is_mistake(error)) {
+        let open_error = wait_for(&subject, move || File::open(path).err()).await?;
+        if let Some(error) = open_error
+            && !is_configuration_mistake(&error)
+        {
             return Err(io::Error::other(format!("{subject}: {error}")).into());
         }
     }
 
-    let loaded = wait_for("the certificate files", move || -> Result<_, LoadError> {
-        let config = Config::without_key_file_check(layer).and_then(Config::require_credential);
-        let config = config.map_err(invalid)?;
-        let credentials = Credentials::load(&config).map_err(invalid)?;
-        Ok((config, credentials))
-    });
-    let (config, credentials) = loaded.await??;
+    let (config, credentials) =
+        wait_for("the certificate files", move || load_certificates(layer)).await??;
 
     check_key_file(&config).await?;
+    Ok((config, credentials))
+}
+
+/// Validates the configuration and loads the certificates that it names. This may block.
+fn load_certificates(layer: Layer) -> Result<(Config, Credentials), LoadError> {
+    let config = Config::without_key_file_check(layer)
+        .and_then(Config::require_credential)
+        .map_err(invalid)?;
+    let credentials = Credentials::load(&config).map_err(invalid)?;
     Ok((config, credentials))
 }
 
@@ -78,7 +86,8 @@ pub(super) async fn wait_for<T: Send + 'static>(
         if let Ok(result) = tokio::time::timeout(MESSAGE_INTERVAL, &mut running).await {
             return result;
         }
-        // The log cannot be set up before the configuration is loaded.
+        // Write to standard error directly, because the log cannot be set up before the
+        // configuration is loaded.
         stderr_queue().push(format!("warning: the start is waiting for {subject}\n").into_bytes());
     }
 }
@@ -99,7 +108,7 @@ fn certificate_files(layer: &Layer) -> Vec<(&'static str, PathBuf)> {
 
 /// Returns true if a wrong path or wrong permissions explain the error, and not a failure of the
 /// file system.
-fn is_mistake(error: &io::Error) -> bool {
+fn is_configuration_mistake(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied
@@ -107,13 +116,16 @@ fn is_mistake(error: &io::Error) -> bool {
 }
 
 /// Rejects a root key file with the wrong mode, location or content. A file that cannot be read
-/// does not prevent the start, because escrow does not need it. The running server reports that.
+/// does not prevent the start, because escrow does not need the root key. The running server
+/// reports the unreadable file.
 async fn check_key_file(config: &Config) -> Result<(), LoadError> {
     let Some(path) = config.auto_unseal_key_file.clone() else { return Ok(()) };
     let data_dir = config.data_dir.clone();
-    let check = move || Ok(RootKey::load(&path, &data_dir).err());
 
-    match Bulkhead::new("startup", 1).run(KEY_FILE_TIMEOUT, check).await {
+    let outcome = Bulkhead::new("startup", 1)
+        .run(KEY_FILE_TIMEOUT, move || Ok(RootKey::load(&path, &data_dir).err()))
+        .await;
+    match outcome {
         Err(_) | Ok(None | Some(CryptoError::RootKeyFile { fault: RootKeyFault::Io(_), .. })) => {
             Ok(())
         }

@@ -3,8 +3,8 @@
 //!
 //! Checkpoints wait in a spool on disk ([`spool`]). They count as sent once the sender has written
 //! them and both sides have closed the connection. After a reset, an early close or a timeout, the
-//! whole batch is resent, so duplicates are possible. So are losses: syslog has no
-//! acknowledgements, and a proxy that discards the data closes the connection in the same way.
+//! whole batch is resent, so duplicates are possible. Losses are possible too: syslog has no
+//! acknowledgements, so a proxy that discards the data looks like a server that stored it.
 //!
 //! UDP is not supported because it loses messages silently. The local `/dev/log` is not supported
 //! because an attacker who controls this host controls that too.
@@ -24,11 +24,10 @@ use std::time::Duration;
 use holdfast_core::backoff::Backoff;
 use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::clock::SharedClock;
-use holdfast_core::domain::Timestamp;
 use holdfast_core::faults::{FaultKind, FaultReporter, Faults};
 use holdfast_core::tls::Identity;
 
-use super::checkpoints::{CheckpointFileError, CheckpointSink as _, access};
+use super::checkpoints::{CheckpointFileError, CheckpointSink as _, run_file_access};
 use super::tls_reload::TlsReloader;
 pub(super) use collector::{SyslogClient, SyslogClientError};
 pub(super) use format::{SyslogOrigin, test_message};
@@ -107,10 +106,8 @@ impl SyslogSender {
     /// Returns the age of the oldest checkpoint that has not been sent to the syslog server, or
     /// zero if none is waiting.
     pub(super) fn lag(&self) -> Duration {
-        let waited = |signed: Timestamp| {
-            Duration::from_millis(self.clock.now().as_millis().saturating_sub(signed.as_millis()))
-        };
-        self.spool.oldest_signed().map_or(Duration::ZERO, waited)
+        let Some(signed_at) = self.spool.oldest_signed() else { return Duration::ZERO };
+        Duration::from_millis(self.clock.now().as_millis().saturating_sub(signed_at.as_millis()))
     }
 
     /// Sends checkpoints to the syslog server whenever the spool has any, retrying with backoff.
@@ -120,11 +117,14 @@ impl SyslogSender {
         let mut count = self.spool.count();
         let mut backoff = DELIVERY_BACKOFF;
 
-        // The sender lives as long as the spool.
+        // `wait_for` fails only if the channel's sender is dropped, and the spool owns that sender.
         while count.wait_for(|waiting| *waiting > 0).await.is_ok() {
             let result = self.send_batch(renewal.identity(), &spool_fault).await;
             match &result {
-                Ok(()) => [&server_fault, &spool_fault].into_iter().for_each(FaultReporter::clear),
+                Ok(()) => {
+                    server_fault.clear();
+                    spool_fault.clear();
+                }
                 Err(CheckpointSendError::Collector(error)) => {
                     spool_fault.clear();
                     server_fault.report(format!("{}: {error}", self.collector.target()));
@@ -152,12 +152,14 @@ impl SyslogSender {
     ) -> Result<(), CheckpointSendError> {
         let spool = Arc::clone(&self.spool);
         let dir = self.spool.path();
-        let oldest = move || spool.oldest(MAX_BATCH_CHECKPOINTS);
-        let batch = access(&self.threads, spool_fault, dir, oldest).await?;
+        let batch = run_file_access(&self.threads, spool_fault, dir, move || {
+            spool.oldest(MAX_BATCH_CHECKPOINTS)
+        })
+        .await?;
 
         let mut frames = Vec::new();
-        for (_, checkpoint) in &batch {
-            frames.extend(format::framed(&self.origin.message(checkpoint)?));
+        for spooled in &batch {
+            frames.extend(format::framed(&self.origin.format_checkpoint(&spooled.checkpoint)?));
         }
         if frames.is_empty() {
             return Ok(());
@@ -165,10 +167,10 @@ impl SyslogSender {
 
         self.collector.send(&identity, &frames, || ()).await?;
 
-        let numbers: Vec<u64> = batch.iter().map(|(number, _)| *number).collect();
+        let numbers: Vec<u64> = batch.iter().map(|spooled| spooled.number).collect();
         let count = u64::try_from(numbers.len()).unwrap_or(u64::MAX);
         let spool = Arc::clone(&self.spool);
-        access(&self.threads, spool_fault, dir, move || spool.mark_sent(&numbers)).await?;
+        run_file_access(&self.threads, spool_fault, dir, move || spool.mark_sent(&numbers)).await?;
         self.sent.fetch_add(count, Ordering::Relaxed);
         Ok(())
     }

@@ -29,23 +29,27 @@ impl Threads {
         let workers = cpus.saturating_sub(1).max(1);
         let started = AtomicUsize::new(0);
         let callers = callers.worker_threads(workers);
-        // With the LIFO slot, a connection writes each response separately as soon as it is ready.
-        // Without it, a whole batch is written in one system call.
+        // Disable Tokio's LIFO slot. With the slot, a connection writes each response separately as
+        // soon as the response is ready. Without it, a whole batch is written in one system call.
         #[cfg(tokio_unstable)]
         callers.disable_lifo_slot();
 
-        // Tokio starts the workers first. The name shows whether a thread is allowed to block.
-        let name = move || {
-            let is_worker = started.fetch_add(1, Ordering::Relaxed) < workers;
-            if is_worker { "callers" } else { "blocking" }.to_owned()
-        };
-        let callers = callers.thread_name_fn(name).enable_all().build()?;
+        // Tokio starts the workers first, so every later thread belongs to the blocking pool. The
+        // name shows whether a thread is allowed to block.
+        let callers = callers
+            .thread_name_fn(move || {
+                let is_worker = started.fetch_add(1, Ordering::Relaxed) < workers;
+                let name = if is_worker { "callers" } else { "blocking" };
+                name.to_owned()
+            })
+            .enable_all()
+            .build()?;
 
         let runtime = Builder::new_current_thread().thread_name("apply").enable_all().build()?;
         let consensus = runtime.handle().clone();
-        let (running, ended) = oneshot::channel();
+        let (running, stop_signal) = oneshot::channel();
         std::thread::Builder::new().name("consensus".to_owned()).spawn(move || {
-            drop::<Result<Infallible, _>>(runtime.block_on(ended));
+            drop::<Result<Infallible, _>>(runtime.block_on(stop_signal));
             runtime.shutdown_background();
         })?;
 
@@ -61,9 +65,9 @@ impl Threads {
     /// After a graceful shutdown everything is already closed, and after a fatal error nothing may
     /// continue.
     pub(super) fn run<T>(self, server: impl Future<Output = T>) -> T {
-        let ended = self.callers.block_on(server);
+        let output = self.callers.block_on(server);
         drop(self.running);
         self.callers.shutdown_background();
-        ended
+        output
     }
 }

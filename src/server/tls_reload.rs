@@ -1,7 +1,7 @@
 //! Reloads certificates, keys and CAs without a restart, when their files change and on SIGHUP.
 //!
-//! A reload is all or nothing: a certificate whose key has not been written yet changes nothing. It
-//! applies to new connections, and existing connections stay open.
+//! A reload is all or nothing: for example, a new certificate is not used until its key has been
+//! written too. A reload applies to new connections, and existing connections stay open.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
@@ -62,11 +62,10 @@ struct PortalSources {
 impl PortalSources {
     fn current(&self) -> Option<PortalTls> {
         let host = self.host.as_ref()?;
-        Some(
-            self.replicated
-                .as_ref()
-                .map_or_else(|| host.clone(), |certificate| host.presenting(certificate)),
-        )
+        match &self.replicated {
+            Some(certificate) => Some(host.presenting(certificate)),
+            None => Some(host.clone()),
+        }
     }
 }
 
@@ -88,14 +87,19 @@ impl TlsMaterial {
     ) -> Result<Self, ServeError> {
         let agent = authorities.agent();
         let operator = authorities.operator();
-        let signer = identity.node_signer(config.cluster_id, config.node_id);
+
+        let client_port =
+            client_port_config(&agent, &operator, identity).map_err(ServeError::Identity)?;
+        let peer_port =
+            peer_port_config(&authorities.node(), identity).map_err(ServeError::Identity)?;
+        let signer = identity
+            .node_signer(config.cluster_id, config.node_id)
+            .map_err(ServeError::Identity)?;
 
         Ok(Self {
-            client_port: client_port_config(&agent, &operator, identity)
-                .map_err(ServeError::Identity)?,
-            peer_port: peer_port_config(&authorities.node(), identity)
-                .map_err(ServeError::Identity)?,
-            signer: Arc::new(signer.map_err(ServeError::Identity)?),
+            client_port,
+            peer_port,
+            signer: Arc::new(signer),
             leaf: identity.leaf().clone(),
             renewals: Arc::clone(identity.renewals()),
         })
@@ -106,18 +110,18 @@ impl TlsReloader {
     /// Creates the reloader from the credentials that were loaded at startup.
     pub(super) fn new(config: &Config, credentials: &Credentials) -> Result<Self, ServeError> {
         let Credentials { identity, authorities, portal } = credentials;
-        let first = TlsMaterial::build(config, identity, authorities)?;
+        let material = TlsMaterial::build(config, identity, authorities)?;
 
         Ok(Self {
             authorities: Arc::clone(authorities),
             identity: Mutex::new(identity.clone()),
             portal: portal.as_ref().map(|tls| watch::Sender::new(Arc::clone(&tls.config))),
             portal_fingerprint: portal.as_ref().map(|tls| watch::Sender::new(tls.fingerprint)),
-            client_port: watch::Sender::new(first.client_port),
-            peer_port: watch::Sender::new(first.peer_port),
-            signer: watch::Sender::new(first.signer),
-            leaf: watch::Sender::new(first.leaf),
-            renewals: watch::Sender::new(first.renewals),
+            client_port: watch::Sender::new(material.client_port),
+            peer_port: watch::Sender::new(material.peer_port),
+            signer: watch::Sender::new(material.signer),
+            leaf: watch::Sender::new(material.leaf),
+            renewals: watch::Sender::new(material.renewals),
             portal_sources: Mutex::new(PortalSources { host: portal.clone(), replicated: None }),
             reload_requested: Notify::new(),
         })
@@ -182,16 +186,21 @@ impl TlsReloader {
         mut loaded: Credentials,
     ) -> Result<(), ServeError> {
         let mut identity = self.identity.lock();
-        // A renewal that a full disk kept from being stored is newer than the files.
-        if extends(&identity, &loaded.identity) {
+        // Keep the identity in memory if it is a later renewal than the files contain. That happens
+        // when a full disk has prevented the renewal from being stored.
+        if is_later_renewal(&identity, &loaded.identity) {
             loaded.identity = identity.clone();
         }
+
+        // Build once and discard the result, so that unusable files fail before anything is
+        // changed.
         TlsMaterial::build(config, &loaded.identity, &loaded.authorities)?;
 
         // Replace the trusted CAs first, so that no connection is accepted whose peer cannot be
         // identified.
         authorities.replace(&loaded.authorities).map_err(ServeError::Authorities)?;
-        self.publish(TlsMaterial::build(config, &loaded.identity, authorities)?);
+        let material = TlsMaterial::build(config, &loaded.identity, authorities)?;
+        self.publish(material);
         node.renew(authorities.node(), loaded.identity.clone());
         *identity = loaded.identity;
 
@@ -207,15 +216,17 @@ impl TlsReloader {
     fn update_portal(&self, change: impl FnOnce(&mut PortalSources)) {
         let mut sources = self.portal_sources.lock();
         change(&mut sources);
-        if let Some((port, published)) = self.portal.as_ref().zip(self.portal_fingerprint.as_ref())
+        if let Some(port) = &self.portal
+            && let Some(portal_fingerprint) = &self.portal_fingerprint
             && let Some(PortalTls { config, fingerprint, .. }) = sources.current()
         {
             port.send_replace(config);
-            published.send_replace(fingerprint);
+            portal_fingerprint.send_replace(fingerprint);
         }
         drop(sources);
 
-        // The status report lists the certificates again when this watch is notified.
+        // Notify the watchers of `leaf` although it is unchanged, so that the status report is
+        // updated with the portal's certificate.
         self.leaf.send_modify(|_| ());
     }
 
@@ -228,7 +239,7 @@ impl TlsReloader {
         renewed: Identity,
     ) -> Result<bool, ServeError> {
         let mut identity = self.identity.lock();
-        if !extends(&renewed, &identity) {
+        if !is_later_renewal(&renewed, &identity) {
             return Ok(false);
         }
 
@@ -266,8 +277,8 @@ impl TlsReloader {
     }
 }
 
-/// Returns true if `newer` has a later renewal of the certificate of `older`.
-fn extends(newer: &Identity, older: &Identity) -> bool {
+/// Returns true if `newer` is a renewal of the same certificate as `older`, and expires later.
+fn is_later_renewal(newer: &Identity, older: &Identity) -> bool {
     newer.first_fingerprint() == older.first_fingerprint()
         && newer.leaf().not_after > older.leaf().not_after
 }
@@ -292,41 +303,43 @@ pub(super) async fn watch(
     let subject = "a file of tls.* or portal.*";
 
     let thread_config = Arc::clone(&config);
-    // After a failure the stamps are `None`, because a repair need not change the files.
-    let mut known =
+    // `None` forces a reload at the next check. The stamps are also `None` after a failure, because
+    // the cause may be repaired without a change to the files.
+    let mut known_stamps =
         thread.run_to_end(&fault, subject, move || file_stamps(&thread_config)).await.ok();
 
     loop {
-        if known.is_some() {
+        if known_stamps.is_some() {
             fault.clear();
         }
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
-            () = wait_for_sighup(&mut hangups) => known = None,
-            () = renewal.reload_requested.notified() => known = None,
+            () = wait_for_sighup(&mut hangups) => known_stamps = None,
+            () = renewal.reload_requested.notified() => known_stamps = None,
         }
 
         let thread_config = Arc::clone(&config);
-        let before = known.take();
-        let read = thread.run_to_end(&fault, subject, move || {
-            let stamps = file_stamps(&thread_config);
-            let is_changed = before.as_ref() != Some(&stamps);
-            (stamps, is_changed.then(|| Credentials::load(&thread_config)))
-        });
+        let previous_stamps = known_stamps.take();
+        let files = thread
+            .run_to_end(&fault, subject, move || {
+                read_if_changed(&thread_config, previous_stamps.as_deref())
+            })
+            .await;
 
-        let reloaded = read.await.map_err(|error| error.to_string()).and_then(|(stamps, read)| {
-            if let Some(read) = read {
-                let applied =
-                    read.and_then(|read| renewal.apply(&config, &authorities, &node, read));
-                applied.map_err(|error| with_causes(&error))?;
+        let reloaded = files.map_err(|error| error.to_string()).and_then(|files| {
+            if let Some(credentials) = files.credentials {
+                let credentials = credentials.map_err(|error| with_causes(&error))?;
+                renewal
+                    .apply(&config, &authorities, &node, credentials)
+                    .map_err(|error| with_causes(&error))?;
                 let until = renewal.leaf().not_after;
                 tracing::info!(%until, "certificates reloaded; new connections use them");
             }
-            Ok(stamps)
+            Ok(files.stamps)
         });
 
         match reloaded {
-            Ok(stamps) => known = Some(stamps),
+            Ok(stamps) => known_stamps = Some(stamps),
             Err(error) => fault.report(format!(
                 "the certificates can't be reloaded, so the previous ones stay in use: {error}"
             )),
@@ -339,6 +352,22 @@ async fn wait_for_sighup(hangups: &mut Option<Signal>) {
         Some(hangups) => drop(hangups.recv().await),
         None => std::future::pending().await,
     }
+}
+
+/// The result of one check of the certificate, key and CA files.
+struct CheckedFiles {
+    stamps: Vec<Option<FileStamp>>,
+    /// The content of the files; `None` if they have not changed.
+    credentials: Option<Result<Credentials, ServeError>>,
+}
+
+/// Takes the stamps of the files, and loads the files if the stamps differ from the previous ones.
+fn read_if_changed(config: &Config, previous_stamps: Option<&[Option<FileStamp>]>) -> CheckedFiles {
+    let stamps = file_stamps(config);
+    if previous_stamps == Some(stamps.as_slice()) {
+        return CheckedFiles { stamps, credentials: None };
+    }
+    CheckedFiles { stamps, credentials: Some(Credentials::load(config)) }
 }
 
 /// File metadata that reveals a write or a replacement.
@@ -356,14 +385,16 @@ fn file_stamps(config: &Config) -> Vec<Option<FileStamp>> {
     let tls = [node_ca, agent_ca, operator_ca, cert, key];
     let portal = config.portal.iter().flat_map(|portal| [&portal.cert, &portal.key]);
 
-    let stamp = |path: &std::path::PathBuf| {
-        let metadata = std::fs::metadata(path).ok()?;
-        Some(FileStamp {
-            inode: metadata.ino(),
-            size: metadata.size(),
-            modified_seconds: metadata.mtime(),
-            modified_nanos: metadata.mtime_nsec(),
-        })
-    };
-    tls.into_iter().chain(portal).map(stamp).collect()
+    tls.into_iter().chain(portal).map(|path| file_stamp(path)).collect()
+}
+
+/// Returns the stamp of a file, or `None` if its metadata cannot be read.
+fn file_stamp(path: &std::path::Path) -> Option<FileStamp> {
+    let metadata = std::fs::metadata(path).ok()?;
+    Some(FileStamp {
+        inode: metadata.ino(),
+        size: metadata.size(),
+        modified_seconds: metadata.mtime(),
+        modified_nanos: metadata.mtime_nsec(),
+    })
 }

@@ -47,7 +47,8 @@ impl ValidityPeriod {
         Ok(Self { begin: chain_not_before(&[der])?, end: not_after(der)? })
     }
 
-    /// Returns the expiry of a CA or of the escrow signer's certificate.
+    /// Returns the expiry of a CA or of the escrow signer's certificate. Its renewal is due in the
+    /// last third of its lifetime, but no earlier than [`MAX_WARNING_WINDOW_MS`] before the end.
     pub(super) fn long_lived(self) -> Expiry {
         let validity = self.end.as_millis().saturating_sub(self.begin.as_millis());
         let due_from = self.end.as_millis() - MAX_WARNING_WINDOW_MS.min(validity / 3);
@@ -57,10 +58,13 @@ impl ValidityPeriod {
 
 impl ExpiryStage {
     pub(super) fn of(expiry: Expiry, now: Timestamp) -> Self {
-        match expiry.not_after.as_millis().saturating_sub(now.as_millis()) {
-            0..=IMMINENT_WINDOW_MS => Self::Imminent,
-            _ if expiry.is_due(now) => Self::RenewalDue,
-            _ => Self::Distant,
+        let remaining_ms = expiry.not_after.as_millis().saturating_sub(now.as_millis());
+        if remaining_ms <= IMMINENT_WINDOW_MS {
+            Self::Imminent
+        } else if expiry.is_due(now) {
+            Self::RenewalDue
+        } else {
+            Self::Distant
         }
     }
 }
@@ -78,7 +82,7 @@ pub(super) struct LongLivedCertificates {
     /// Validity of the escrow signer's certificate, or the reason why devices that trust the same
     /// node CAs reject it. `None` before the cluster is initialised.
     pub(super) signer: Option<Result<ValidityPeriod, CertificateError>>,
-    /// Validity period of each CA, by name. For a file with several CAs, this is the one that
+    /// Validity period of each CA, by name. For a file with several CAs, this is the CA that
     /// expires first, because the certificates that it issued become invalid with it. `enrolment`
     /// is the CA with which the cluster itself issues device certificates.
     pub(super) cas: Vec<(&'static str, ValidityPeriod)>,
@@ -92,40 +96,43 @@ impl LongLivedCertificates {
         Ok(Self::from_keyring(keyring.as_ref(), trusted, context.now()))
     }
 
-    /// Returns the certificates for the cluster status: those of the members, and then these. A
-    /// member's CA is listed separately if it expires at another time than this server's.
+    /// Returns the certificates for the cluster status: first the members' certificates, and then
+    /// the escrow signer's and the CAs. A member's CA is listed separately if it expires at another
+    /// time than this server's CA.
     pub(super) fn status(
         self,
         members: &[MemberStatus],
         now: Timestamp,
     ) -> Vec<v1::CertificateExpiry> {
         let cas: Vec<_> = self.cas.into_iter().map(known_ca).collect();
-        let mut listed = Vec::new();
-        for (status, known) in reported(members) {
+        let mut expiries = Vec::new();
+        for (status, certificate) in reported_certificates(members) {
             let id = status.member.id;
-            let name = known.name.as_str();
-            let kind = known.kind();
+            let name = certificate.name.as_str();
+            let kind = certificate.kind();
             let name = if kind == CertificateKind::Server {
                 format!("server {id}")
-            } else if usage_of(kind).is_none() && !cas.contains(known) {
+            } else if usage_of(kind).is_none() && !cas.contains(certificate) {
                 format!("{name} of server {id}")
             } else {
                 continue;
             };
 
-            let expiry = encode(kind, name, expiry_of(known), now);
-            listed.push(v1::CertificateExpiry { node_id: id.get(), ..expiry });
+            let expiry = encode(kind, name, expiry_of(certificate), now);
+            expiries.push(v1::CertificateExpiry { node_id: id.get(), ..expiry });
         }
 
-        // A signer that devices reject is listed as expired.
-        let rejected = ValidityPeriod { begin: Timestamp::default(), end: Timestamp::default() };
-        let signer = self.signer.map(|signer| signer.unwrap_or(rejected).long_lived());
-        listed.extend(signer.map(|signer| {
-            encode(CertificateKind::EscrowSigner, "escrow signer".to_owned(), signer, now)
-        }));
+        if let Some(signer) = self.signer {
+            // A signer that devices reject is listed as expired.
+            let expired = ValidityPeriod { begin: Timestamp::default(), end: Timestamp::default() };
+            let expiry = signer.unwrap_or(expired).long_lived();
+            let name = "escrow signer".to_owned();
+            expiries.push(encode(CertificateKind::EscrowSigner, name, expiry, now));
+        }
 
-        listed.extend(cas.iter().map(|ca| encode(ca.kind(), ca.name.clone(), expiry_of(ca), now)));
-        listed
+        expiries
+            .extend(cas.iter().map(|ca| encode(ca.kind(), ca.name.clone(), expiry_of(ca), now)));
+        expiries
     }
 
     pub(super) fn from_keyring(
@@ -138,17 +145,22 @@ impl LongLivedCertificates {
             ("agent", trusted.configured_agent()),
             ("operator", trusted.operator()),
         ];
-        let first = |ca: &Authority| first_to_expire(ca.certificates());
-        let cas = configured.iter().filter_map(|(name, ca)| Some((*name, first(ca)?)));
-
-        let enrolment_ca = keyring.and_then(|keyring| keyring.agent_cas.last());
-        let enrolment_ca = enrolment_ca
-            .and_then(|ca| ValidityPeriod::of_ca(&CertificateDer::from(&*ca.certificate)).ok());
-
-        Self {
-            signer: keyring.map(|keyring| accepted_signer(keyring, &trusted.node(), now)),
-            cas: cas.chain(enrolment_ca.map(|validity| (ENROLMENT_CA, validity))).collect(),
+        let mut cas = Vec::new();
+        for (name, ca) in configured {
+            if let Some(validity) = first_to_expire(ca.certificates()) {
+                cas.push((name, validity));
+            }
         }
+
+        if let Some(keyring) = keyring
+            && let Some(ca) = keyring.agent_cas.last()
+            && let Ok(validity) = ValidityPeriod::of_ca(&CertificateDer::from(&*ca.certificate))
+        {
+            cas.push((ENROLMENT_CA, validity));
+        }
+
+        let signer = keyring.map(|keyring| verify_signer(keyring, &trusted.node(), now));
+        Self { signer, cas }
     }
 }
 
@@ -159,32 +171,36 @@ pub(super) fn own_certificates(
     portal: Option<Expiry>,
     trusted: &Authorities,
 ) -> Vec<KnownCertificate> {
-    let server = known(
-        CertificateKind::Server,
-        "server".to_owned(),
-        Expiry::of_leaf(leaf.not_before, leaf.not_after),
-    );
-    let portal = portal.map(|expiry| known(CertificateKind::Portal, "portal".to_owned(), expiry));
+    let expiry = Expiry::of_leaf(leaf.not_before, leaf.not_after);
+    let mut certificates =
+        vec![known_certificate(CertificateKind::Server, "server".to_owned(), expiry)];
+    if let Some(expiry) = portal {
+        certificates.push(known_certificate(CertificateKind::Portal, "portal".to_owned(), expiry));
+    }
+
     let cas = LongLivedCertificates::from_keyring(None, trusted, context.now()).cas;
+    certificates.extend(cas.into_iter().map(known_ca));
 
-    let users = context.operator_certificates().all().into_iter();
-    let users = users.map(|(seen, expiry)| KnownCertificate {
-        fingerprint: Bytes::copy_from_slice(seen.fingerprint.as_bytes()),
-        ..known(user_kind(seen.usage), Actor::Operator(seen.name).to_string(), expiry)
-    });
+    for (user, expiry) in context.operator_certificates().all() {
+        let name = Actor::Operator(user.name).to_string();
+        certificates.push(KnownCertificate {
+            fingerprint: Bytes::copy_from_slice(user.fingerprint.as_bytes()),
+            ..known_certificate(user_kind(user.usage), name, expiry)
+        });
+    }
 
-    [server].into_iter().chain(portal).chain(cas.into_iter().map(known_ca)).chain(users).collect()
+    certificates
 }
 
 /// Records the users' certificates that the members have listed in their status reports.
 pub(super) fn learn_operators(context: &Context, members: &[MemberStatus]) {
-    for (_, known) in reported(members) {
-        if let Ok(Actor::Operator(name)) = known.name.parse::<Actor>()
-            && let Ok(fingerprint) = Fingerprint::from_slice(&known.fingerprint)
-            && let Some(usage) = usage_of(known.kind())
+    for (_, certificate) in reported_certificates(members) {
+        if let Ok(Actor::Operator(name)) = certificate.name.parse::<Actor>()
+            && let Ok(fingerprint) = Fingerprint::from_slice(&certificate.fingerprint)
+            && let Some(usage) = usage_of(certificate.kind())
         {
             let seen = SeenCertificate { name, fingerprint, usage };
-            context.operator_certificates().record(seen, expiry_of(known));
+            context.operator_certificates().record(seen, expiry_of(certificate));
         }
     }
 }
@@ -219,14 +235,19 @@ pub(super) fn encode(
     }
 }
 
-fn reported(members: &[MemberStatus]) -> impl Iterator<Item = (&MemberStatus, &KnownCertificate)> {
+fn reported_certificates(
+    members: &[MemberStatus],
+) -> impl Iterator<Item = (&MemberStatus, &KnownCertificate)> {
     members.iter().flat_map(|status| {
-        let listed = status.report.iter().flat_map(|report| &report.certificates);
-        listed.map(move |known| (status, known))
+        status
+            .report
+            .iter()
+            .flat_map(|report| &report.certificates)
+            .map(move |certificate| (status, certificate))
     })
 }
 
-fn known(kind: CertificateKind, name: String, expiry: Expiry) -> KnownCertificate {
+fn known_certificate(kind: CertificateKind, name: String, expiry: Expiry) -> KnownCertificate {
     let not_after_ms = expiry.not_after.as_millis();
     let due_from_ms = expiry.due_from.as_millis();
     KnownCertificate {
@@ -244,25 +265,27 @@ fn known_ca((name, validity): (&str, ValidityPeriod)) -> KnownCertificate {
     } else {
         CertificateKind::ConfiguredCa
     };
-    known(kind, format!("{name} CA"), validity.long_lived())
+    known_certificate(kind, format!("{name} CA"), validity.long_lived())
 }
 
-const fn expiry_of(known: &KnownCertificate) -> Expiry {
+const fn expiry_of(certificate: &KnownCertificate) -> Expiry {
     Expiry {
-        not_after: Timestamp::from_millis(known.not_after_ms),
-        due_from: Timestamp::from_millis(known.due_from_ms),
+        not_after: Timestamp::from_millis(certificate.not_after_ms),
+        due_from: Timestamp::from_millis(certificate.due_from_ms),
     }
 }
 
 /// Returns the validity of the CA that expires first. Malformed certificates were already rejected
 /// when they were loaded.
 fn first_to_expire(certificates: &[CertificateDer<'_>]) -> Option<ValidityPeriod> {
-    let periods = certificates.iter().filter_map(|der| ValidityPeriod::of_ca(der).ok());
-    periods.min_by_key(|validity| validity.end)
+    certificates
+        .iter()
+        .filter_map(|der| ValidityPeriod::of_ca(der).ok())
+        .min_by_key(|validity| validity.end)
 }
 
 /// Verifies the escrow signer's certificate as a device would, and returns its validity.
-fn accepted_signer(
+fn verify_signer(
     keyring: &Keyring,
     node_ca: &Authority,
     now: Timestamp,

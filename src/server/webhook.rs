@@ -46,12 +46,17 @@ enum Credential {
 impl Credential {
     /// Parses `audit.webhook_secret`. An error contains no part of the secret.
     fn parse(secret: &str) -> Result<Self, ConfigError> {
-        let invalid = |problem: &str| invalid_setting("audit.webhook_secret", problem);
+        let invalid_secret_error = |problem: &str| invalid_setting("audit.webhook_secret", problem);
 
-        // A signing secret that was truncated, or pasted with its quotes, must not be sent either.
+        // Treat anything that resembles a signing secret as one. A signing secret that was
+        // truncated, or pasted with its quotes, would otherwise be sent in the `Authorization`
+        // header.
         if WebhookKey::may_be_in(secret) {
             let key = WebhookKey::parse(secret.as_bytes()).map_err(|error| {
-                invalid(&format!("looks like a signing secret, so it {}", error.problem))
+                invalid_secret_error(&format!(
+                    "looks like a signing secret, so it {}",
+                    error.problem
+                ))
             })?;
             return Ok(Self::SigningKey(Box::new(key)));
         }
@@ -61,7 +66,7 @@ impl Credential {
                 value.set_sensitive(true);
                 Ok(Self::Authorization(value))
             }
-            Ok(_) | Err(_) => Err(invalid(
+            Ok(_) | Err(_) => Err(invalid_secret_error(
                 "must be one line of printable ASCII: a signing secret that begins with whsec_, or \
                  the value of the Authorization header, such as Bearer TOKEN",
             )),
@@ -80,9 +85,8 @@ impl Webhook {
     /// Creates the webhook client.
     pub(crate) fn new(config: &WebhookConfig) -> Result<Self, ConfigError> {
         let WebhookConfig { url, ca, secret } = config;
-        let fetcher = Fetcher::new(ca, REQUEST_TIMEOUT);
-        let fetcher =
-            fetcher.map_err(|error| invalid_setting("audit.webhook_ca", with_causes(&error)))?;
+        let fetcher = Fetcher::new(ca, REQUEST_TIMEOUT)
+            .map_err(|error| invalid_setting("audit.webhook_ca", with_causes(&error)))?;
         Ok(Self { url: url.clone(), fetcher, credential: Credential::parse(secret)? })
     }
 
@@ -115,10 +119,12 @@ impl Webhook {
             Err(error) => return Err(error.into()),
         };
 
-        match status {
-            status if status.is_success() => Ok(()),
-            status if status.is_redirection() => Err(WebhookError::Redirect(status)),
-            status => Err(WebhookError::Refused(status)),
+        if status.is_success() {
+            Ok(())
+        } else if status.is_redirection() {
+            Err(WebhookError::Redirect(status))
+        } else {
+            Err(WebhookError::Refused(status))
         }
     }
 }

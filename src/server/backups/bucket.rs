@@ -66,16 +66,17 @@ impl BucketAccess {
         let [id, secret, region, endpoint] = names;
 
         let non_empty = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        let optional = |name| non_empty(name).map(|value| value.to_string_lossy().into_owned());
-        let required =
-            |name| optional(name).ok_or(BackupLocationError::Setting(name, "is not set"));
+        let read_optional =
+            |name| non_empty(name).map(|value| value.to_string_lossy().into_owned());
+        let read_required =
+            |name| read_optional(name).ok_or(BackupLocationError::Setting(name, "is not set"));
 
         let ca = non_empty("AWS_CA_BUNDLE").map(|path| read_pem_certificates(path.as_ref()));
         let access = Self {
-            key_id: required(id)?,
-            secret: required(secret)?.into(),
-            region: optional(region),
-            endpoint: optional(endpoint),
+            key_id: read_required(id)?,
+            secret: read_required(secret)?.into(),
+            region: read_optional(region),
+            endpoint: read_optional(endpoint),
             ca: ca.transpose().map_err(TlsError::from)?,
         };
 
@@ -85,8 +86,8 @@ impl BucketAccess {
         Ok(access)
     }
 
-    /// Validates the key id, the secret, the region and the endpoint. The error has the name of the
-    /// invalid one, from `names`, and its fault.
+    /// Validates the key id, the secret, the region and the endpoint. `names` holds the names of
+    /// these four values, in that order, so that the error can name the invalid value.
     pub(crate) fn check(&self, names: [&'static str; 4]) -> Result<(), InvalidAccess> {
         let values =
             [Some(&self.key_id), Some(&*self.secret), self.region.as_ref(), self.endpoint.as_ref()];
@@ -97,8 +98,9 @@ impl BucketAccess {
             }
         }
 
-        // The bucket and the object are appended to the endpoint, or to a host name that includes
-        // the region. After `?` or `#`, they would no longer be part of the request's path.
+        // The request URL is built by appending the bucket and the object to the endpoint, or to a
+        // host name that includes the region. If the endpoint or the region contained `?` or `#`,
+        // the bucket and the object would no longer be part of the URL's path.
         if self.region.as_ref().is_some_and(|region| region.contains(['/', '\\', '?', '#', '@'])) {
             let problem = "must be the name of a region, such as eu-central-1";
             return Err(InvalidAccess { name: names[2], problem });
@@ -108,23 +110,29 @@ impl BucketAccess {
             return Err(InvalidAccess { name: names[3], problem });
         }
 
-        let is_url =
-            |url: Uri| matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some();
-        match &self.endpoint {
-            Some(url) if !url.parse().is_ok_and(is_url) => {
-                let problem = "must be a URL, such as https://s3.example.org";
-                Err(InvalidAccess { name: names[3], problem })
-            }
-            Some(_) | None => Ok(()),
+        if let Some(url) = &self.endpoint
+            && !is_http_url(url)
+        {
+            let problem = "must be a URL, such as https://s3.example.org";
+            return Err(InvalidAccess { name: names[3], problem });
         }
+
+        Ok(())
     }
 }
 
+/// Returns whether `text` is an HTTP or HTTPS URL with a host.
+fn is_http_url(text: &str) -> bool {
+    let Ok(url) = text.parse::<Uri>() else { return false };
+    matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some()
+}
+
 /// Splits `BUCKET/PREFIX`, or returns `None` if it is malformed.
-pub(crate) fn split(location: &str) -> Option<(&str, Key)> {
+pub(crate) fn split_location(location: &str) -> Option<(&str, Key)> {
     let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-    let is_name_char = |letter: char| letter.is_ascii_alphanumeric() || ".-_".contains(letter);
-    if bucket.is_empty() || !bucket.chars().all(is_name_char) {
+    let has_valid_characters =
+        bucket.chars().all(|letter| letter.is_ascii_alphanumeric() || ".-_".contains(letter));
+    if bucket.is_empty() || !has_valid_characters {
         return None;
     }
 
@@ -135,7 +143,8 @@ pub(crate) fn split(location: &str) -> Option<(&str, Key)> {
 #[derive(Debug, Clone)]
 pub(super) struct Bucket {
     store: AmazonS3,
-    /// A client for test writes, which report the first error instead of a timeout of the retries.
+    /// A client for test writes. It does not retry, so that a test reports the actual error instead
+    /// of timing out during the retries.
     without_retries: AmazonS3,
     http: Http,
     prefix: Key,
@@ -148,8 +157,8 @@ impl Bucket {
         location: &str,
         access: Option<BucketAccess>,
     ) -> Result<Self, BackupLocationError> {
-        let malformed = || BackupLocationError::Malformed(format!("s3://{location}"));
-        let (bucket, prefix) = split(location).ok_or_else(malformed)?;
+        let (bucket, prefix) = split_location(location)
+            .ok_or_else(|| BackupLocationError::Malformed(format!("s3://{location}")))?;
         let access = access.map_or_else(BucketAccess::from_env, Ok)?;
 
         let backoff = BackoffConfig {
@@ -213,8 +222,9 @@ impl Bucket {
         Ok(self.head(&self.key(name)).await?.as_ref().map(file_info))
     }
 
-    /// Copies at most `limit` bytes from the start of an object to `sink`. The rest of the response
-    /// is discarded, because stores disagree about ranges, especially of empty objects.
+    /// Copies at most `limit` bytes from the start of an object to `sink`. Requests the whole
+    /// object and discards the rest of the response, because object stores handle range requests
+    /// inconsistently, especially for empty objects.
     pub(super) async fn read<W: Write>(
         &self,
         name: &str,
@@ -240,33 +250,35 @@ impl Bucket {
         name: &str,
         chunks: impl Stream<Item = Result<Bytes, E>>,
     ) -> Result<(), E> {
-        let failed = |error| E::from(BackupLocationError::Store(error));
-        let upload = self.store.put_multipart(&self.key(name)).await.map_err(failed)?;
+        let store_error = |error| E::from(BackupLocationError::Store(error));
+        let upload = self.store.put_multipart(&self.key(name)).await.map_err(store_error)?;
         let mut parts = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
 
-        let filled = async {
+        let send_parts = async {
             let mut chunks = pin!(chunks);
             while let Some(chunk) = chunks.try_next().await? {
-                parts.wait_for_capacity(MAX_CONCURRENT_PARTS).await.map_err(failed)?;
+                parts.wait_for_capacity(MAX_CONCURRENT_PARTS).await.map_err(store_error)?;
                 parts.put(chunk);
             }
             Ok::<(), E>(())
         };
-        if let Err(error) = filled.await {
+        if let Err(error) = send_parts.await {
             log_failed_abort(parts.abort().await);
             return Err(error);
         }
 
-        parts.finish().await.map(drop).map_err(failed)
+        parts.finish().await.map_err(store_error)?;
+        Ok(())
     }
 
-    /// Uploads one part and aborts the upload. A complete object could not be removed from a locked
-    /// bucket, or with credentials that cannot delete.
+    /// Tests write access by uploading one part and aborting the upload. The upload is not
+    /// completed, because the resulting object could not be removed if the bucket is locked or the
+    /// credentials do not allow deletion.
     pub(super) async fn test_write(&self) -> Result<(), BackupLocationError> {
         let mut upload = self.without_retries.put_multipart(&self.key(".holdfast-test")).await?;
-        let written = upload.put_part(vec![0_u8; TEST_WRITE_BYTES].into()).await;
+        let write_result = upload.put_part(vec![0_u8; TEST_WRITE_BYTES].into()).await;
         log_failed_abort(upload.abort().await);
-        Ok(written?)
+        Ok(write_result?)
     }
 
     /// Permanently deletes an object. In a versioned bucket, a deletion without a version id would
@@ -274,51 +286,65 @@ impl Bucket {
     pub(super) async fn remove(&self, name: &str) -> Result<(), BackupLocationError> {
         let key = self.key(name);
 
-        let failed = |error| BackupLocationError::io(name, error);
+        let io_error = |error| BackupLocationError::io(name, error);
         for _ in 0..MAX_DELETED_VERSIONS {
             let Some(object) = self.head(&key).await? else {
-                // Older versions may lie below a delete marker, as after the recovery from an
-                // attack.
-                let Some(marker) = self.delete_marker(&key).await.map_err(failed)? else {
+                // The object is not visible, but a delete marker may hide older versions of it, for
+                // example after the recovery from an attack. Delete the marker to uncover them.
+                let Some(marker) = self.find_delete_marker(&key).await.map_err(io_error)? else {
                     return Ok(());
                 };
-                self.delete(&key, Some(&marker)).await.map_err(failed)?;
+                self.delete(&key, Some(&marker)).await.map_err(io_error)?;
                 continue;
             };
 
             let version = object.version.as_deref();
-            let is_marker = self.delete(&key, version).await.map_err(failed)?;
+            let is_marker = self.delete(&key, version).await.map_err(io_error)?;
             // An object from before versioning was enabled may have no version id in the response.
+            // In that case the deletion has only added a delete marker, so delete the object itself
+            // by the version id `null`.
             if is_marker && version.is_none() {
-                self.delete(&key, Some("null")).await.map_err(failed)?;
+                self.delete(&key, Some("null")).await.map_err(io_error)?;
             }
         }
 
-        Err(failed(io::Error::other(format!("it has {MAX_DELETED_VERSIONS} or more versions"))))
+        Err(io_error(io::Error::other(format!("it has {MAX_DELETED_VERSIONS} or more versions"))))
     }
 
     /// Returns the version id of the delete marker that hides an object, if there is one.
-    async fn delete_marker(&self, key: &Key) -> io::Result<Option<String>> {
-        let url = self.store.signed_url(Method::HEAD, key, SIGNATURE_LIFETIME).await;
-        let request = Request::head(url.map_err(io::Error::other)?.as_str());
-        let request = request.body(HttpRequestBody::empty()).map_err(io::Error::other)?;
+    async fn find_delete_marker(&self, key: &Key) -> io::Result<Option<String>> {
+        let url = self
+            .store
+            .signed_url(Method::HEAD, key, SIGNATURE_LIFETIME)
+            .await
+            .map_err(io::Error::other)?;
+        let request =
+            Request::head(url.as_str()).body(HttpRequestBody::empty()).map_err(io::Error::other)?;
         let response = self.http.call(request).await.map_err(io::Error::other)?;
 
-        let header = |name| response.headers().get(name)?.to_str().ok();
-        let is_marker = header("x-amz-delete-marker") == Some("true");
-        Ok(header("x-amz-version-id").filter(|_| is_marker).map(str::to_owned))
+        let header_text = |name| response.headers().get(name)?.to_str().ok();
+        if header_text("x-amz-delete-marker") != Some("true") {
+            return Ok(None);
+        }
+        Ok(header_text("x-amz-version-id").map(str::to_owned))
     }
 
-    /// Sends one DELETE request, and returns whether it concerned a delete marker. `object_store`
-    /// can sign a request with a version id, but has no method that sends it.
+    /// Sends one DELETE request, and returns whether it created or removed a delete marker. The
+    /// request is sent manually, because `object_store` can sign a request with a version id but
+    /// has no method that sends it.
     async fn delete(&self, key: &Key, version: Option<&str>) -> io::Result<bool> {
         let options = SignedUrlOptions::new().with_query(version.map(|id| ("versionId", id)));
-        let url = self.store.signed_url_opts(Method::DELETE, key, SIGNATURE_LIFETIME, &options);
-        let url = url.await.map_err(io::Error::other)?;
+        let url = self
+            .store
+            .signed_url_opts(Method::DELETE, key, SIGNATURE_LIFETIME, &options)
+            .await
+            .map_err(io::Error::other)?;
 
-        let request = Request::delete(url.as_str()).body(HttpRequestBody::empty());
-        let response = self.http.call(request.map_err(io::Error::other)?).await;
-        let (response, body) = response.map_err(io::Error::other)?.into_parts();
+        let request = Request::delete(url.as_str())
+            .body(HttpRequestBody::empty())
+            .map_err(io::Error::other)?;
+        let (response, body) =
+            self.http.call(request).await.map_err(io::Error::other)?.into_parts();
 
         if response.status.is_success() {
             return Ok(response
@@ -327,27 +353,32 @@ impl Bucket {
                 .is_some_and(|value| value == "true"));
         }
 
-        // The rest of the document may repeat the signed request.
+        // Report only the `<Message>` element, because the rest of the error document may repeat
+        // the signed request.
         let body = body.bytes().await.map_err(io::Error::other)?;
-        let body = String::from_utf8_lossy(&body);
-        let message = body.split_once("<Message>").and_then(|(_, rest)| rest.split_once('<'));
+        let document = String::from_utf8_lossy(&body);
+        let (message, _) = document
+            .split_once("<Message>")
+            .and_then(|(_, rest)| rest.split_once('<'))
+            .unwrap_or_default();
 
         let status = response.status;
-        let message = message.unwrap_or_default().0;
         Err(io::Error::other(format!("the object store responded with {status}: {message}")))
     }
 }
 
 fn file_info(object: &ObjectMeta) -> FileInfo {
-    // A listing and a HEAD response differ in the quotes of the tag and the precision of the time.
+    // The revision must be the same whether `object` comes from a listing or from a HEAD response.
+    // These differ in the quotes around the tag and in the precision of the time, so strip the
+    // quotes and use whole seconds.
     let tag = object.e_tag.as_deref().unwrap_or_default().trim_matches('"');
 
     let revision = format!("{} {} {tag}", object.size, object.last_modified.timestamp());
     FileInfo { bytes: object.size, revision }
 }
 
-fn log_failed_abort(aborted: object_store::Result<()>) {
-    if let Err(error) = aborted {
+fn log_failed_abort(abort_result: object_store::Result<()>) {
+    if let Err(error) = abort_result {
         tracing::warn!(
             %error,
             event = "backup.upload_abort_failed",

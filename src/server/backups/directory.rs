@@ -27,8 +27,9 @@ use super::storage::{
 
 /// File name prefix of a file that is still being written.
 pub(super) const PARTIAL_PREFIX: &str = ".holdfast-partial-";
-/// Time since its last write after which a partial file counts as abandoned, in seconds. A lock
-/// would not tell, because many shares do not show a lock to other hosts.
+/// Time since its last write after which a partial file counts as abandoned, in seconds. A file
+/// lock could not show whether the file is still in use, because many shares do not make locks
+/// visible to other hosts.
 const ABANDONED_AGE_SECS: i64 = 600;
 /// Maximum number of threads that wait for one directory. A directory that hangs therefore leaves
 /// threads for the directory that replaces it.
@@ -49,12 +50,18 @@ static LIMITS: Mutex<BTreeMap<PathBuf, Weak<Semaphore>>> = Mutex::new(BTreeMap::
 /// Returns true if fewer than half of the threads for directories are in use. A connection test
 /// must leave the other half to the backups, because a thread that hangs is never returned.
 pub(crate) fn has_threads_for_test() -> bool {
-    let in_use = |limit: Arc<Semaphore>| MAX_THREADS_PER_DIRECTORY - limit.available_permits();
-    LIMITS.lock().values().filter_map(Weak::upgrade).map(in_use).sum::<usize>() < MAX_THREADS / 2
+    let threads_in_use: usize = LIMITS
+        .lock()
+        .values()
+        .filter_map(Weak::upgrade)
+        .map(|limit| MAX_THREADS_PER_DIRECTORY - limit.available_permits())
+        .sum();
+    threads_in_use < MAX_THREADS / 2
 }
 
-/// The watchdog's signal from an operation. Its value is true while the operation waits for its
-/// caller, and not for the file system.
+/// The channel through which an operation reports progress to the watchdog. The value is true while
+/// the watchdog is suspended, because the operation waits for its caller rather than for the file
+/// system.
 struct Progress(watch::Sender<bool>);
 
 impl Progress {
@@ -66,9 +73,9 @@ impl Progress {
     /// Waits for the caller's next message, with the watchdog suspended.
     fn receive<T>(&self, receiver: &mut mpsc::Receiver<T>) -> io::Result<T> {
         self.0.send_replace(true);
-        let received = receiver.blocking_recv();
+        let message = receiver.blocking_recv();
         self.tick()?;
-        received.ok_or_else(|| io::Error::other("the content is incomplete"))
+        message.ok_or_else(|| io::Error::other("the content is incomplete"))
     }
 }
 
@@ -78,7 +85,8 @@ async fn watchdog(mut progress: watch::Receiver<bool>) -> io::Error {
         let is_suspended = *progress.borrow_and_update();
         match tokio::time::timeout(STALL_TIMEOUT, progress.changed()).await {
             Err(_) if !is_suspended => break,
-            // The operation has ended, and its result follows.
+            // The operation has ended and dropped its sender. Wait forever, so that the caller
+            // receives the operation's result instead of a timeout.
             Ok(Err(_)) => std::future::pending().await,
             Ok(Ok(())) | Err(_) => {}
         }
@@ -100,8 +108,12 @@ impl Directory {
         check: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<Self, BackupLocationError> {
         let directory = Self(path.to_owned());
-        let metadata =
-            directory.run(None, |path, _| check(path).and_then(|()| metadata(path))).await?;
+        let metadata = directory
+            .run(None, |path, _| {
+                check(path)?;
+                metadata(path)
+            })
+            .await?;
 
         if metadata.is_some_and(|metadata| metadata.is_dir()) {
             Ok(directory)
@@ -119,30 +131,37 @@ impl Directory {
         let path = name.map_or_else(|| self.0.clone(), |name| self.0.join(name));
         let limit = self.thread_limit();
         let target = path.clone();
-        let (sender, progress) = watch::channel(false);
+        let is_suspended = false;
+        let (sender, progress) = watch::channel(is_suspended);
 
-        let finished = async move {
+        let work = async move {
             let permit = limit.acquire_owned().await.map_err(io::Error::other)?;
-            let call = move || {
-                let _permit = permit;
-                operation(&target, &Progress(sender))
-            };
-            THREADS.run(Duration::MAX, call).await
+            THREADS
+                .run(Duration::MAX, move || {
+                    // The thread owns the permit, so a hung thread counts against the limit even
+                    // after the caller has stopped waiting.
+                    let _permit = permit;
+                    operation(&target, &Progress(sender))
+                })
+                .await
         };
 
         let result = tokio::select! {
-            result = finished => result,
+            result = work => result,
             stalled = watchdog(progress) => Err(stalled),
         };
         result.map_err(|error| BackupLocationError::io(path, error))
     }
 
+    /// Returns the semaphore that limits the threads for this directory, creating it if necessary.
     fn thread_limit(&self) -> Arc<Semaphore> {
         let mut limits = LIMITS.lock();
         limits.retain(|_, limit| limit.strong_count() > 0);
 
-        let limit = limits.get(&self.0).and_then(Weak::upgrade);
-        let limit = limit.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_THREADS_PER_DIRECTORY)));
+        let limit = limits
+            .get(&self.0)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| Arc::new(Semaphore::new(MAX_THREADS_PER_DIRECTORY)));
         limits.insert(self.0.clone(), Arc::downgrade(&limit));
         limit
     }
@@ -200,13 +219,14 @@ impl Directory {
         name: &str,
         chunks: impl Stream<Item = Result<Bytes, E>>,
     ) -> Result<(), E> {
-        // `None` marks the end. A channel that closes without it discards the file.
+        // `None` marks the end of the content. If the channel closes before `None` was sent, the
+        // writer discards the incomplete file.
         let (sender, mut receiver) = mpsc::channel::<Option<Bytes>>(1);
-        let mut written = pin!(self.run(Some(name), move |path, progress| {
+        let mut writer = pin!(self.run(Some(name), move |path, progress| {
             write_new(path, progress, || progress.receive(&mut receiver))
         }));
 
-        let sent = async move {
+        let send_chunks = async move {
             let mut chunks = pin!(chunks);
             loop {
                 let chunk = chunks.try_next().await?;
@@ -217,13 +237,13 @@ impl Directory {
             }
         };
 
-        let sent = tokio::select! {
+        let send_result = tokio::select! {
             biased;
-            sent = sent => sent,
-            written = &mut written => return written.map_err(E::from),
+            result = send_chunks => result,
+            result = &mut writer => return result.map_err(E::from),
         };
-        let written = written.await;
-        sent.and(written.map_err(E::from))
+        let write_result = writer.await.map_err(E::from);
+        send_result.and(write_result)
     }
 
     /// Writes a small file in the same way as a backup, and removes it.
@@ -260,7 +280,8 @@ fn metadata(path: &Path) -> io::Result<Option<Metadata>> {
 fn file_info(path: &Path) -> io::Result<Option<FileInfo>> {
     Ok(metadata(path)?.filter(Metadata::is_file).map(|file| FileInfo {
         bytes: file.len(),
-        // A writer can set the modification time back, but not the change time.
+        // The revision includes the change time, because a writer can set the modification time
+        // back, but not the change time.
         revision: format!("{} {} {}.{}", file.len(), file.mtime(), file.ctime(), file.ctime_nsec()),
     }))
 }
@@ -273,35 +294,15 @@ fn partial_path(directory: &Path) -> PathBuf {
 fn write_new(
     path: &Path,
     progress: &Progress,
-    mut next: impl FnMut() -> io::Result<Option<Bytes>>,
+    next: impl FnMut() -> io::Result<Option<Bytes>>,
 ) -> io::Result<()> {
     let directory = holdfast_core::fs::parent(path);
     let partial = partial_path(directory);
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
 
-    let fill = || {
-        remove_abandoned(directory, file.metadata()?.mtime(), progress)?;
-        let mut unsynced = 0;
-        while let Some(chunk) = next()? {
-            for piece in chunk.chunks(SYNC_BYTES) {
-                file.write_all(piece)?;
-                unsynced += piece.len();
-                if unsynced >= SYNC_BYTES {
-                    file.sync_data()?;
-                    unsynced = 0;
-                }
-                progress.tick()?;
-            }
-        }
-
-        file.sync_all()?;
-        // Some shares store a file only when it is closed.
-        drop(file);
-        progress.tick()?;
-        rename_new(&partial, path)
-    };
-
-    if let Err(error) = fill() {
+    let write_result =
+        fill_partial(file, directory, progress, next).and_then(|()| rename_new(&partial, path));
+    if let Err(error) = write_result {
         // If this fails too, a later write removes the file as abandoned.
         drop(std::fs::remove_file(&partial));
         return Err(error);
@@ -314,10 +315,40 @@ fn write_new(
     }
 }
 
+/// Removes the abandoned files in `directory`, then writes the chunks that `next` returns to
+/// `file`, and syncs and closes it.
+fn fill_partial(
+    mut file: File,
+    directory: &Path,
+    progress: &Progress,
+    mut next: impl FnMut() -> io::Result<Option<Bytes>>,
+) -> io::Result<()> {
+    remove_abandoned(directory, file.metadata()?.mtime(), progress)?;
+
+    let mut unsynced_bytes = 0;
+    while let Some(chunk) = next()? {
+        for piece in chunk.chunks(SYNC_BYTES) {
+            file.write_all(piece)?;
+            unsynced_bytes += piece.len();
+            if unsynced_bytes >= SYNC_BYTES {
+                file.sync_data()?;
+                unsynced_bytes = 0;
+            }
+            progress.tick()?;
+        }
+    }
+
+    file.sync_all()?;
+    // Close the file explicitly, because some shares store a file only when it is closed.
+    drop(file);
+    progress.tick()
+}
+
 /// Renames a file unless `to` exists. Hard links are not used, because many shares have none.
 fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-        // The check is not atomic, but two servers never choose the same name.
+        // The file system does not support `NOREPLACE`, so check for `to` before renaming. This is
+        // not atomic, but it is safe because two servers never choose the same name.
         Err(error) if is_unsupported(error) => match to.symlink_metadata() {
             Ok(_) => Err(io::ErrorKind::AlreadyExists.into()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => std::fs::rename(from, to),
@@ -334,15 +365,16 @@ fn is_unsupported(error: Errno) -> bool {
 /// Removes the partial files of processes that were killed while writing. `now` is in seconds since
 /// the Unix epoch, by the clock of the share.
 fn remove_abandoned(directory: &Path, now: i64, progress: &Progress) -> io::Result<()> {
-    let is_old = |file: Metadata| now.saturating_sub(file.mtime()) > ABANDONED_AGE_SECS;
     for entry in std::fs::read_dir(directory)? {
         progress.tick()?;
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(PARTIAL_PREFIX)
-            && entry.metadata().is_ok_and(is_old)
+            && let Ok(file) = entry.metadata()
+            && now.saturating_sub(file.mtime()) > ABANDONED_AGE_SECS
             && let Err(error) = std::fs::remove_file(entry.path())
         {
-            // Another server was faster, or the file is another user's. Neither affects the write.
+            // Another server has removed the file first, or the file belongs to another user.
+            // Neither case affects the current write.
             tracing::debug!(%error, "an abandoned partial file was not removed");
         }
     }

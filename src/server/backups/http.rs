@@ -63,8 +63,10 @@ impl HttpService for Http {
         let is_large = request.body().content_length() >= LARGE_BODY_BYTES;
         let timeout = if is_large { REQUEST_TIMEOUT } else { STALL_TIMEOUT };
 
-        let response = tokio::time::timeout(timeout, self.0.stream(request)).await;
-        let response = response.unwrap_or(Err(FetchError::Timeout(timeout))).map_err(http_error)?;
+        let response = tokio::time::timeout(timeout, self.0.stream(request))
+            .await
+            .unwrap_or(Err(FetchError::Timeout(timeout)))
+            .map_err(http_error)?;
 
         Ok(response.map(|body| {
             let frames = BodyStream::new(body).timeout(STALL_TIMEOUT).map(|frame| {

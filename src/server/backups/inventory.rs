@@ -48,6 +48,21 @@ struct CheckedFile {
     is_intact: bool,
 }
 
+/// The files of one location that the replicated state has recorded.
+struct RecordedFiles {
+    /// The audit archives and then the backups, each oldest first.
+    files: Vec<StoredFile>,
+    /// The name of the newest backup, if this server wrote it.
+    newest: Option<Text>,
+}
+
+/// A recorded file that the location no longer holds intact.
+struct LostFile {
+    file: StoredFile,
+    /// The word for the loss in the fault's message.
+    condition: &'static str,
+}
+
 /// One server's checks of one backup location.
 pub(super) struct Inventory<'a> {
     context: &'a Context,
@@ -69,63 +84,72 @@ impl<'a> Inventory<'a> {
         Self { context, service, config, checked: BTreeMap::new(), retained_after: None }
     }
 
-    /// Returns the recorded audit archives and then the recorded backups of this location, each
-    /// oldest first, and the newest backup if this server wrote it.
-    fn recorded(&self) -> Result<(Vec<StoredFile>, Option<Text>), ServiceError> {
+    /// Returns the recorded files of this location.
+    fn read_recorded_files(&self) -> Result<RecordedFiles, ServiceError> {
         let state = self.context.consensus().state_store();
         let is_here = |file: &StoredFile| file.location == self.config.location_id;
         let backups = query::backups(state)?.map(|record| record.stored).unwrap_or_default();
 
-        let newest =
-            backups.last().filter(|file| is_here(file) && file.node == self.context.node());
-        let newest = newest.map(|file| file.name.clone());
-
-        let files = query::archive_files(state)?.into_iter().chain(backups).filter(is_here);
-        Ok((files.collect(), newest))
+        let newest = backups
+            .last()
+            .filter(|file| is_here(file) && file.node == self.context.node())
+            .map(|file| file.name.clone());
+        let files =
+            query::archive_files(state)?.into_iter().chain(backups).filter(is_here).collect();
+        Ok(RecordedFiles { files, newest })
     }
 
     /// Checks the files for which this server is responsible. If they are intact and this server
     /// wrote the newest backup, applies retention.
     pub(super) async fn check(&mut self) -> Result<(), InventoryError> {
-        let (mut expected, newest) = self.recorded()?;
+        let RecordedFiles { files: mut expected, newest } = self.read_recorded_files()?;
         let this_node = self.context.node();
+
+        // The writer of the newest backup checks all files. Any other server checks only its own
+        // files.
         expected.retain(|file| newest.is_some() || file.node == this_node);
         if expected.is_empty() {
             return Ok(());
         }
 
         let location = self.config.open().await?;
-        let files = location.files().await?;
+        let files = location.list_files().await?;
 
-        // Each server may have a directory of its own, in which the others' files never appear.
-        let is_foreign =
-            |file: &StoredFile| file.node != this_node && files.contains_key(file.name.as_str());
-        if !location.is_bucket() && !expected.iter().any(is_foreign) {
+        // Each server may have its own directory, in which the files of other servers never appear.
+        // If this directory has no file of another server, assume that it is not shared, and do not
+        // expect the files of the other current members.
+        let has_foreign_files = expected
+            .iter()
+            .any(|file| file.node != this_node && files.contains_key(file.name.as_str()));
+        if !location.is_bucket() && !has_foreign_files {
             let members = self.meta()?.members;
             expected.retain(|file| file.node == this_node || !members.contains(&file.node));
         }
 
         self.checked.retain(|name, _| files.contains_key(name));
         let mut lost = Vec::new();
-        let mut unreadable = None;
+        let mut read_error = None;
         for file in expected {
             let Some(info) = files.get(file.name.as_str()) else {
-                lost.push((file, "missing"));
+                lost.push(LostFile { file, condition: "missing" });
                 continue;
             };
+
+            // After the first read error, no further files are read, but missing files and wrong
+            // sizes are still detected.
             if info.bytes != file.size_bytes {
-                lost.push((file, "altered"));
-            } else if unreadable.is_none() {
+                lost.push(LostFile { file, condition: "altered" });
+            } else if read_error.is_none() {
                 match self.has_checksum(&location, &file, &info.revision).await {
                     Ok(true) => {}
-                    Ok(false) => lost.push((file, "altered")),
-                    Err(error) => unreadable = Some(error),
+                    Ok(false) => lost.push(LostFile { file, condition: "altered" }),
+                    Err(error) => read_error = Some(error),
                 }
             }
         }
 
         self.report_losses(lost).await?;
-        if let Some(error) = unreadable {
+        if let Some(error) = read_error {
             return Err(error.into());
         }
 
@@ -142,6 +166,8 @@ impl<'a> Inventory<'a> {
         Ok(StateMeta::load(self.context.consensus().state_store())?)
     }
 
+    /// Returns whether a stored file has its recorded size and checksum. The result is cached for
+    /// this `revision` of the file.
     async fn has_checksum(
         &mut self,
         location: &BackupLocation,
@@ -155,8 +181,9 @@ impl<'a> Inventory<'a> {
             return Ok(checked.is_intact);
         }
 
-        let read = location.read(name, file.size_bytes, Checksum::default()).await?;
-        let is_intact = read.finish() == (file.size_bytes, file.sha256);
+        let checksum = location.read(name, file.size_bytes, Checksum::default()).await?;
+        let digest = checksum.finish();
+        let is_intact = digest.size_bytes == file.size_bytes && digest.sha256 == file.sha256;
 
         let checked = CheckedFile { revision: revision.to_owned(), is_intact };
         self.checked.insert(name.to_owned(), checked);
@@ -164,24 +191,25 @@ impl<'a> Inventory<'a> {
     }
 
     /// Forgets the lost files whose loss the settings allow, and fails if others remain.
-    async fn report_losses(
-        &self,
-        lost: Vec<(StoredFile, &'static str)>,
-    ) -> Result<(), InventoryError> {
-        // Another server may have applied retention during the check.
-        let (recorded, _) = self.recorded()?;
-        // A clock that is ahead must not make a loss look expected, because forgetting is final.
+    async fn report_losses(&self, lost: Vec<LostFile>) -> Result<(), InventoryError> {
+        // Read the records again, because another server may have applied retention during the
+        // check. A file that is no longer recorded is not lost.
+        let recorded_files = self.read_recorded_files()?.files;
+        // Use the cluster's accepted time if the local clock is ahead of it. Otherwise a loss could
+        // look like an expiry, and forgetting a file cannot be undone.
         let now = self.context.now().min(self.context.consensus().current_meta().accepted_time());
 
         let mut unexpected = Vec::new();
-        for (file, condition) in lost {
-            if !recorded.contains(&file) {
+        for LostFile { file, condition } in lost {
+            if !recorded_files.contains(&file) {
                 continue;
             }
 
             let is_backup = file.name.as_str().parse::<BackupName>().is_ok();
             let age_ms = now.as_millis().saturating_sub(file.taken_at.as_millis());
-            // After days without backups, retention covers older ones than a lifecycle rule keeps.
+            // If the store deletes backups, a backup that is older than the policy's span may be
+            // gone although it is still recorded. After days without backups, the retention policy
+            // covers older backups than the store's lifecycle rule keeps.
             let has_expired =
                 is_backup && self.config.store_deletes && age_ms > self.policy().span_ms();
             if has_expired || self.config.accepts_loss(file.taken_at, now) {
@@ -208,16 +236,16 @@ impl<'a> Inventory<'a> {
         }
     }
 
-    /// Forgets the backups that the retention policy no longer covers, and deletes them unless the
-    /// store does.
+    /// Forgets the backups that the retention policy no longer covers. Also deletes them, unless
+    /// deletion is left to the store.
     async fn apply_retention(
         &self,
         location: &BackupLocation,
         files: &Listing,
     ) -> Result<(), InventoryError> {
-        let expired = self.expired(location, files).await?;
+        let expired = self.find_expired(location, files).await?;
 
-        for file in self.recorded()?.0 {
+        for file in self.read_recorded_files()?.files {
             if file.name.as_str().parse().is_ok_and(|name| expired.contains(&name)) {
                 self.service.forget(file.name).await?;
             }
@@ -231,7 +259,8 @@ impl<'a> Inventory<'a> {
         for name in expired {
             match location.remove(&name, files).await {
                 Ok(()) => tracing::info!(%name, "an old backup was removed"),
-                // One locked backup must not keep the others.
+                // Remember the first error and continue, so that one locked backup does not prevent
+                // the removal of the other backups.
                 Err(error) => result = result.and(Err(InventoryError::NotDeleted(name, error))),
             }
         }
@@ -242,10 +271,11 @@ impl<'a> Inventory<'a> {
     /// Returns the backups that the retention policy no longer covers. Backups of another history
     /// of this cluster, such as those from before a restore, never expire.
     ///
-    /// A file that an attacker has added must not take the place of a backup. Files that name the
-    /// current root key therefore count only if they are authentic. Those that name another root
-    /// key cannot be checked, and never cause the removal of a backup with the current one.
-    async fn expired(
+    /// A file that an attacker has added must not displace a real backup. A file that names the
+    /// current root key therefore counts only if it is authentic. A file that names another root
+    /// key cannot be authenticated, so it never causes the removal of a backup that has the current
+    /// root key.
+    async fn find_expired(
         &self,
         location: &BackupLocation,
         files: &Listing,
@@ -260,17 +290,17 @@ impl<'a> Inventory<'a> {
             if name.cluster != self.context.cluster() {
                 continue;
             }
-            if !self.is_own(&name)? {
+            if !self.is_from_own_history(&name)? {
                 others += 1;
                 continue;
             }
 
             if name.root_key == root_key {
-                let reason = match location.header(&name).await {
-                    Ok(header) => {
-                        let verified = header.and_then(|header| header.verify(key.authority()));
-                        verified.err().map(|error| with_causes(&error))
-                    }
+                let reason = match location.read_header(&name).await {
+                    Ok(header) => header
+                        .and_then(|header| header.verify(key.authority()))
+                        .err()
+                        .map(|error| with_causes(&error)),
                     // Another user has written the file, for example with `backup create`.
                     Err(BackupLocationError::Io { source, .. })
                         if source.kind() == std::io::ErrorKind::PermissionDenied =>
@@ -304,15 +334,23 @@ impl<'a> Inventory<'a> {
 
         let policy = self.policy();
         let now = self.context.now();
-        let mut expired = policy.expired(own_history, now);
-        expired.retain(|name| name.root_key != root_key);
-        expired.extend(policy.expired(current, now));
 
-        // A file outside the inventory may be damaged after its header, so a backup that has been
-        // read back expires only in favour of others that have been.
-        let intact = self.checked.iter().filter(|(_, checked)| checked.is_intact);
-        let intact: Vec<BackupName> = intact.filter_map(|(name, _)| name.parse().ok()).collect();
-        let superseded = policy.expired(intact.clone(), now);
+        // Backups with an earlier root key compete with all backups of this history. Backups with
+        // the current root key compete only with each other.
+        let mut expired = policy.select_expired(own_history, now);
+        expired.retain(|name| name.root_key != root_key);
+        expired.extend(policy.select_expired(current, now));
+
+        // For files outside the inventory, at most the header was verified, so the rest may be
+        // damaged. A backup whose checksum was verified therefore expires only if other verified
+        // backups supersede it.
+        let intact: Vec<BackupName> = self
+            .checked
+            .iter()
+            .filter(|(_, checked)| checked.is_intact)
+            .filter_map(|(name, _)| name.parse().ok())
+            .collect();
+        let superseded = policy.select_expired(intact.clone(), now);
         expired.retain(|name| !intact.contains(name) || superseded.contains(name));
 
         Ok(expired)
@@ -320,9 +358,11 @@ impl<'a> Inventory<'a> {
 
     /// Returns whether a backup was taken from this state since its last restore. Backups from
     /// before the restore belong to the original cluster, which still runs during a rehearsal.
-    fn is_own(&self, name: &BackupName) -> Result<bool, ServiceError> {
+    fn is_from_own_history(&self, name: &BackupName) -> Result<bool, ServiceError> {
         let meta = self.meta()?;
-        // A restore replaces all members, so the server tells the history once the record is gone.
+        // The audit record of this backup is no longer in the log, so it cannot identify the
+        // history. Use the backup's server instead: a restore replaces all members, so a backup by
+        // a current member was taken after the restore.
         if name.is_before_log(&meta) {
             return Ok(meta.members.contains(&name.node));
         }

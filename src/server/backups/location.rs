@@ -71,9 +71,10 @@ impl BackupLocation {
         };
 
         // The system's CAs are read from the local disk.
-        let opened = holdfast_core::runtime::blocking(move || Bucket::open(&rest, access)).await;
-        let bucket = opened.map_err(|error| BackupLocationError::io(text, io::Error::other(error)));
-        Ok(Self(Backend::Bucket(Box::new(bucket??))))
+        let bucket = holdfast_core::runtime::blocking(move || Bucket::open(&rest, access))
+            .await
+            .map_err(|error| BackupLocationError::io(text, io::Error::other(error)))??;
+        Ok(Self(Backend::Bucket(Box::new(bucket))))
     }
 
     /// Returns true for a bucket, and false for a directory.
@@ -99,7 +100,8 @@ impl BackupLocation {
     }
 
     async fn put_bytes(&self, name: &str, content: Bytes) -> Result<(), BackupLocationError> {
-        self.put(name, futures::stream::iter([Ok(content)])).await.map(drop)
+        self.put::<BackupLocationError>(name, futures::stream::iter([Ok(content)])).await?;
+        Ok(())
     }
 
     /// Stores `content` atomically under `name` unless that name exists, and returns what the
@@ -152,7 +154,7 @@ impl BackupLocation {
 
     /// Reads the header of a backup. The outer error means that the file cannot be read, and the
     /// inner one that it is not the backup that `name` describes. The signature is not verified.
-    pub async fn header(
+    pub async fn read_header(
         &self,
         name: &BackupName,
     ) -> Result<Result<BackupHeader, BackupError>, BackupLocationError> {
@@ -164,7 +166,7 @@ impl BackupLocation {
     }
 
     /// Lists the files with generated names.
-    pub(super) async fn files(&self) -> Result<Listing, BackupLocationError> {
+    pub(super) async fn list_files(&self) -> Result<Listing, BackupLocationError> {
         match &self.0 {
             Backend::Directory(directory) => directory.list(NAME_PREFIX).await,
             Backend::Bucket(bucket) => bucket.list(NAME_PREFIX).await,
@@ -173,34 +175,45 @@ impl BackupLocation {
 
     /// Returns the names of a cluster's backups, oldest first.
     pub async fn names(&self, cluster: ClusterId) -> Result<Vec<BackupName>, BackupLocationError> {
-        let mut names = backups_in(&self.files().await?);
+        let mut names = backups_in(&self.list_files().await?);
         names.retain(|name| name.cluster == cluster);
         Ok(names)
     }
 
     /// Lists the backups of all clusters, each cluster's oldest first.
     pub async fn list(&self) -> Result<Vec<ListedBackup>, BackupLocationError> {
-        let files = self.files().await?;
+        let files = self.list_files().await?;
 
         let mut listed = Vec::new();
         for name in backups_in(&files) {
             let Some(file) = files.get(&name.to_string()) else { continue };
             let marker = format!("{name}{VERIFIED_SUFFIX}");
-            // A marker that this user cannot read is no evidence, and does not prevent the listing.
-            let verified = files.contains_key(&marker)
-                && match self.read(&marker, MAX_MARKER_BYTES, Vec::new()).await {
-                    Err(BackupLocationError::Io { source, .. })
-                        if source.kind() == io::ErrorKind::PermissionDenied =>
-                    {
-                        false
-                    }
-                    read => read? == file.revision.as_bytes(),
-                };
+            let verified =
+                files.contains_key(&marker) && self.marker_matches(&marker, &file.revision).await?;
 
             listed.push(ListedBackup { name, bytes: file.bytes, verified });
         }
 
         Ok(listed)
+    }
+
+    /// Returns whether a verification marker holds `revision`.
+    async fn marker_matches(
+        &self,
+        marker: &str,
+        revision: &str,
+    ) -> Result<bool, BackupLocationError> {
+        match self.read(marker, MAX_MARKER_BYTES, Vec::new()).await {
+            Ok(content) => Ok(content == revision.as_bytes()),
+            // If this user cannot read the marker, list the backup as unverified instead of failing
+            // the whole listing.
+            Err(BackupLocationError::Io { source, .. })
+                if source.kind() == io::ErrorKind::PermissionDenied =>
+            {
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Permanently deletes a backup and its verification marker, if `files` has one.
@@ -210,8 +223,11 @@ impl BackupLocation {
         files: &Listing,
     ) -> Result<(), BackupLocationError> {
         for file in [name.to_string(), format!("{name}{VERIFIED_SUFFIX}")] {
+            if !files.contains_key(&file) {
+                continue;
+            }
+
             match &self.0 {
-                _ if !files.contains_key(&file) => {}
                 Backend::Directory(directory) => directory.remove(&file).await?,
                 Backend::Bucket(bucket) => bucket.remove(&file).await?,
             }
@@ -224,8 +240,8 @@ impl BackupLocation {
 /// Returns the backups in a listing, each cluster's oldest first.
 pub(super) fn backups_in(files: &Listing) -> Vec<BackupName> {
     let mut names: Vec<BackupName> = files.keys().filter_map(|file| file.parse().ok()).collect();
-    // Within one second, the lexical order of the names differs from the order of their audit
-    // sequence numbers.
+    // Sort the parsed names, because the listing is in lexical order. For backups of the same
+    // second, that order differs from the order of their audit sequence numbers.
     names.sort_unstable();
     names
 }
@@ -249,6 +265,8 @@ impl OpenedBackup {
     /// Writes the verification marker beside this backup.
     pub async fn mark_verified(&self) -> Result<(), BackupLocationError> {
         let marker = format!("{}{VERIFIED_SUFFIX}", self.name);
+
+        // A directory refuses to overwrite a file, so remove an earlier marker first.
         if let Backend::Directory(directory) = &self.location.0 {
             directory.remove(&marker).await?;
         }
@@ -270,7 +288,8 @@ impl OpenedBackup {
                 siblings.push((name, file));
             } else if !self.location.is_bucket() && !file.starts_with(PARTIAL_PREFIX) {
                 let start = match self.location.read(&file, MAX_HEADER_BYTES as u64, vec![]).await {
-                    // The directory may be shared with the files of other users.
+                    // Skip unreadable files, because the directory may also hold the files of other
+                    // users.
                     Err(BackupLocationError::Io { source, .. })
                         if source.kind() != io::ErrorKind::TimedOut =>
                     {
@@ -279,9 +298,11 @@ impl OpenedBackup {
                     read => read?,
                 };
 
-                let header = BackupHeader::read(&mut start.as_slice()).ok();
-                let name = header.and_then(|header| BackupName::from_manifest(header.manifest()));
-                siblings.extend(name.map(|name| (name, file)));
+                if let Ok(header) = BackupHeader::read(&mut start.as_slice())
+                    && let Some(name) = BackupName::from_manifest(header.manifest())
+                {
+                    siblings.push((name, file));
+                }
             }
         }
 
@@ -302,9 +323,10 @@ pub async fn open_backup(text: &str) -> Result<OpenedBackup, BackupLocationError
     let location = BackupLocation::open(&parent).await?;
     let revision = location.find(&name).await?.map(|file| file.revision).unwrap_or_default();
 
-    let failed = |error| BackupLocationError::io(std::env::temp_dir(), error);
-    let mut file = location.read(&name, u64::MAX, tempfile::tempfile().map_err(failed)?).await?;
-    file.rewind().map_err(failed)?;
+    let temp_file_error = |error| BackupLocationError::io(std::env::temp_dir(), error);
+    let copy = tempfile::tempfile().map_err(temp_file_error)?;
+    let mut file = location.read(&name, u64::MAX, copy).await?;
+    file.rewind().map_err(temp_file_error)?;
 
     Ok(OpenedBackup { file, location, name, revision })
 }

@@ -12,8 +12,8 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// Time by which a backup may be dated ahead of a correct clock, in milliseconds.
 const MAX_CLOCK_SKEW_MS: u64 = 5 * 60_000;
 
-/// Returns whether the time of a backup is in the future, so that it is wrong or forged. Such a
-/// backup never counts as the newest one.
+/// Returns whether the time of a backup is in the future, which means that the time is wrong or
+/// forged. A backup from the future never counts as the newest backup.
 pub const fn is_in_future(time: Timestamp, now: Timestamp) -> bool {
     time.as_millis() > now.as_millis().saturating_add(MAX_CLOCK_SKEW_MS)
 }
@@ -70,8 +70,8 @@ impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { cluster, taken_at, audit_sequence, audit_hash, node, root_key } = self;
         let ms = i64::try_from(taken_at.as_millis()).map_err(|_| fmt::Error)?;
-        let time = jiff::Timestamp::from_millisecond(ms).map_err(|_| fmt::Error)?;
-        let time = time.strftime(TIME_FORMAT);
+        let time =
+            jiff::Timestamp::from_millisecond(ms).map_err(|_| fmt::Error)?.strftime(TIME_FORMAT);
         let hash = hex::encode(audit_hash);
 
         write!(f, "holdfast-{cluster}-{time}-{node}-{audit_sequence}-{hash}-{root_key}.backup")
@@ -87,30 +87,36 @@ impl FromStr for BackupName {
     type Err = ParseBackupNameError;
 
     fn from_str(text: &str) -> Result<Self, ParseBackupNameError> {
-        let parse = || {
-            let text = text.strip_prefix("holdfast-")?.strip_suffix(".backup")?;
-            let (rest, root_key) = text.rsplit_once('-')?;
-            let (rest, hash) = rest.rsplit_once('-')?;
-            let (rest, sequence) = rest.rsplit_once('-')?;
-            let (rest, node) = rest.rsplit_once('-')?;
-            let (cluster, time) = rest.rsplit_once('-')?;
-
-            let time = jiff::civil::DateTime::strptime(TIME_FORMAT, time).ok()?;
-            let time = time.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok()?.timestamp();
-
-            Some(Self {
-                cluster: cluster.parse().ok()?,
-                taken_at: Timestamp::from_millis(time.as_millisecond().try_into().ok()?),
-                audit_sequence: sequence.parse().ok()?,
-                audit_hash: hex::decode(hash).ok()?.try_into().ok()?,
-                node: NodeId::new(node.parse().ok()?),
-                root_key: root_key.parse().ok()?,
-            })
-        };
-
-        // Another spelling would be listed as a second copy, and retention would remove the first.
-        parse().filter(|name: &Self| name.to_string() == text).ok_or(ParseBackupNameError)
+        // Accept only the canonical spelling. Another spelling of the same name would be listed as
+        // a second copy of the backup, and retention would then remove the first copy.
+        parse_parts(text).filter(|name| name.to_string() == text).ok_or(ParseBackupNameError)
     }
+}
+
+/// Parses the parts of a backup name, and accepts any spelling of each.
+fn parse_parts(text: &str) -> Option<BackupName> {
+    let text = text.strip_prefix("holdfast-")?.strip_suffix(".backup")?;
+    let (rest, root_key) = text.rsplit_once('-')?;
+    let (rest, hash) = rest.rsplit_once('-')?;
+    let (rest, sequence) = rest.rsplit_once('-')?;
+    let (rest, node) = rest.rsplit_once('-')?;
+    let (cluster, time) = rest.rsplit_once('-')?;
+
+    let time_ms = jiff::civil::DateTime::strptime(TIME_FORMAT, time)
+        .ok()?
+        .to_zoned_datetime(jiff::tz::TimeZone::UTC)
+        .ok()?
+        .timestamp()
+        .as_millisecond();
+
+    Some(BackupName {
+        cluster: cluster.parse().ok()?,
+        taken_at: Timestamp::from_millis(time_ms.try_into().ok()?),
+        audit_sequence: sequence.parse().ok()?,
+        audit_hash: hex::decode(hash).ok()?.try_into().ok()?,
+        node: NodeId::new(node.parse().ok()?),
+        root_key: root_key.parse().ok()?,
+    })
 }
 
 #[cfg(test)]

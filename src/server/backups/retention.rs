@@ -4,8 +4,8 @@ use holdfast_core::domain::{DAY_MS, Timestamp};
 
 use super::name::{BackupName, is_in_future};
 
-/// Longest time between two backups that is not a possible jump of the clock, in milliseconds.
-/// Every schedule has a backup each day.
+/// Longest plausible time between two backups, in milliseconds. Every schedule has a backup each
+/// day, so a longer gap may mean that the clock has jumped.
 const MAX_GAP_MS: u64 = 2 * DAY_MS;
 
 /// Retention policy: the number of most recent days, weeks and months whose last backup is kept.
@@ -20,11 +20,17 @@ pub(super) struct RetentionPolicy {
 impl RetentionPolicy {
     /// Returns the backups that the policy does not retain, oldest first.
     ///
-    /// A wrong clock must not shorten the retention. A backup that is dated in the future, and the
-    /// newest backup if it follows a gap, are therefore kept without taking the place of another.
-    pub(super) fn expired(self, mut backups: Vec<BackupName>, now: Timestamp) -> Vec<BackupName> {
+    /// A wrong clock must not shorten the retention. Two kinds of backups are therefore kept
+    /// without counting towards the policy: backups that are dated in the future, and the newest
+    /// backup if it follows a gap of more than [`MAX_GAP_MS`].
+    pub(super) fn select_expired(
+        self,
+        mut backups: Vec<BackupName>,
+        now: Timestamp,
+    ) -> Vec<BackupName> {
         backups.retain(|name| !is_in_future(name.taken_at, now));
-        // Within a day, the audit log tells the newer state even if a clock was wrong.
+        // Within a day, order by audit sequence number, which identifies the newer state even if a
+        // clock was wrong.
         backups.sort_by_key(|name| (name.taken_at.as_millis() / DAY_MS, name.audit_sequence));
         if let [.., previous, newest] = backups.as_slice()
             && newest.taken_at.as_millis().abs_diff(previous.taken_at.as_millis()) > MAX_GAP_MS
@@ -33,8 +39,11 @@ impl RetentionPolicy {
         }
 
         let times: Vec<_> = backups.iter().map(|name| name.taken_at).collect();
-        let decisions = backups.into_iter().zip(self.retained(&times));
-        decisions.filter_map(|(name, is_kept)| (!is_kept).then_some(name)).collect()
+        backups
+            .into_iter()
+            .zip(self.compute_keep_flags(&times))
+            .filter_map(|(name, is_kept)| (!is_kept).then_some(name))
+            .collect()
     }
 
     /// Returns the time that the policy covers if no backup fails, in milliseconds.
@@ -45,44 +54,59 @@ impl RetentionPolicy {
     /// Returns, for each backup time, whether that backup is retained. The days must be in
     /// ascending order. The newest backup is always retained. Days are in UTC, and weeks start on
     /// Monday.
-    fn retained(self, times: &[Timestamp]) -> Vec<bool> {
-        let mut kept = vec![false; times.len()];
-        if let Some(newest) = kept.last_mut() {
+    fn compute_keep_flags(self, times: &[Timestamp]) -> Vec<bool> {
+        let mut keep_flags = vec![false; times.len()];
+        if let Some(newest) = keep_flags.last_mut() {
             *newest = true;
         }
 
         let dates: Vec<_> = times.iter().map(|time| date(*time)).collect();
-        let mut mark = |count: u64, period_of: fn(jiff::civil::Date) -> i32| {
-            let mut last = None;
-            let mut left = count;
-            for (date, kept) in dates.iter().zip(&mut kept).rev() {
-                let period = period_of(*date);
-                if left == 0 {
-                    return;
-                }
-                if last != Some(period) {
-                    last = Some(period);
-                    left -= 1;
-                    *kept = true;
-                }
-            }
-        };
 
-        mark(self.days, |date| i32::from(date.year()) * 1000 + i32::from(date.day_of_year()));
-        mark(self.weeks, |date| {
+        // Each closure maps a date to a number that is unique to its day, week or month.
+        mark_last_of_periods(&dates, &mut keep_flags, self.days, |date| {
+            i32::from(date.year()) * 1000 + i32::from(date.day_of_year())
+        });
+        mark_last_of_periods(&dates, &mut keep_flags, self.weeks, |date| {
             let week = date.iso_week_date();
             i32::from(week.year()) * 100 + i32::from(week.week())
         });
-        mark(self.months, |date| i32::from(date.year()) * 100 + i32::from(date.month()));
+        mark_last_of_periods(&dates, &mut keep_flags, self.months, |date| {
+            i32::from(date.year()) * 100 + i32::from(date.month())
+        });
 
-        kept
+        keep_flags
+    }
+}
+
+/// Sets the flag of the last date in each of the `count` most recent periods.
+fn mark_last_of_periods(
+    dates: &[jiff::civil::Date],
+    keep_flags: &mut [bool],
+    count: u64,
+    period_of: fn(jiff::civil::Date) -> i32,
+) {
+    let mut last_period = None;
+    let mut periods_left = count;
+    for (date, is_kept) in dates.iter().zip(keep_flags).rev() {
+        if periods_left == 0 {
+            return;
+        }
+
+        let period = period_of(*date);
+        if last_period != Some(period) {
+            last_period = Some(period);
+            periods_left -= 1;
+            *is_kept = true;
+        }
     }
 }
 
 fn date(time: Timestamp) -> jiff::civil::Date {
     let ms = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-    let time = jiff::Timestamp::from_millisecond(ms).unwrap_or(jiff::Timestamp::MAX);
-    time.to_zoned_datetime(jiff::tz::TimeZone::UTC).date()
+    jiff::Timestamp::from_millisecond(ms)
+        .unwrap_or(jiff::Timestamp::MAX)
+        .to_zoned_datetime(jiff::tz::TimeZone::UTC)
+        .date()
 }
 
 #[cfg(test)]
@@ -95,7 +119,7 @@ mod tests {
             Timestamp::from_millis(time.as_millisecond().try_into().unwrap())
         };
 
-        let kept = keep.retained(&times.iter().map(parse_time).collect::<Vec<_>>());
+        let kept = keep.compute_keep_flags(&times.iter().map(parse_time).collect::<Vec<_>>());
         let kept = times.iter().zip(kept).filter(|(_, kept)| *kept);
         kept.map(|(time, _)| (*time).to_owned()).collect()
     }
@@ -113,7 +137,7 @@ mod tests {
         let expired = |backups: &[(u32, u64)], today| {
             let policy = RetentionPolicy { days: 2, weeks: 0, months: 0 };
             let backups = backups.iter().map(|&(day, sequence)| name(day, sequence)).collect();
-            let expired = policy.expired(backups, name(today, 0).taken_at);
+            let expired = policy.select_expired(backups, name(today, 0).taken_at);
             expired.iter().map(|name| name.audit_sequence).collect::<Vec<_>>()
         };
 

@@ -25,7 +25,7 @@ pub(crate) async fn complete_rollbacks(context: Arc<Context>, sealing: Arc<Seali
     loop {
         poller.next().await;
         match rotate_after_rollback(&context, &sealing).await {
-            // A sealed server is a fault of its own.
+            // A sealed server is reported as a separate fault, so it needs no warning here.
             Ok(()) | Err(ServiceError::Sealed(_)) => {}
             Err(ServiceError::Store(fault)) => return context.report_fault(&fault),
             Err(error) => {
@@ -42,26 +42,27 @@ pub(crate) async fn complete_rollbacks(context: Arc<Context>, sealing: Arc<Seali
 
 /// Returns the newest backup at the location that has changes which the cluster lacks. This also
 /// reveals a rollback that the servers could not notice.
-pub(super) async fn newer_backup(
+pub(super) async fn find_newer_backup(
     context: &Context,
     service: &BackupService,
     config: &BackupConfig,
 ) -> Result<Option<BackupName>, InventoryError> {
     let location = config.open().await?;
-    let names = backups_in(&location.files().await?);
+    let names = backups_in(&location.list_files().await?);
 
-    // The barrier follows the listing, so the state has every backup of its own history.
+    // Pass the read barrier after listing the files. The local state then includes every listed
+    // backup of its own history, so none of them is mistaken for a newer backup.
     context.consensus().read_barrier().await.map_err(ServiceError::from)?;
     for name in names.into_iter().rev() {
-        if !is_newer(context, config, &name)? {
+        if !is_newer_than_cluster(context, config, &name)? {
             continue;
         }
 
-        // A file that cannot be authenticated counts, because the lost changes may include a new
-        // root key. Only a proven forgery does not.
+        // Skip a file only if it is proven to be forged. A file whose authenticity cannot be
+        // checked still counts as newer, because the lost changes may include a new root key.
         if let Ok(key) = service.key().await
             && name.root_key == RootKeyId::of(key.authority().root_check())
-            && let Ok(header) = location.header(&name).await
+            && let Ok(header) = location.read_header(&name).await
             && header.and_then(|header| header.verify(key.authority())).is_err()
         {
             continue;
@@ -73,7 +74,9 @@ pub(super) async fn newer_backup(
     Ok(None)
 }
 
-fn is_newer(
+/// Returns whether a backup of this cluster holds changes that the cluster lacks, and whose loss
+/// has not been accepted.
+fn is_newer_than_cluster(
     context: &Context,
     config: &BackupConfig,
     name: &BackupName,

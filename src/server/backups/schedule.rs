@@ -19,8 +19,8 @@ use tokio::time::{Instant, sleep};
 use super::inventory::{Inventory, InventoryError};
 use super::name::{BackupName, is_in_future};
 use super::pieces::pieces;
-use super::rollback::newer_backup;
-use super::storage::BackupLocationError;
+use super::rollback::find_newer_backup;
+use super::storage::{BackupLocationError, FileDigest};
 use crate::config::backup::BackupConfig;
 
 /// Interval at which the scheduler checks whether a backup or a check of the files is due.
@@ -43,14 +43,15 @@ const BACKUP_BACKOFF: BackoffBounds =
 /// How long a request for a backup waits for the result. The backup continues afterwards.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Number of recorded backups of the last day above which no backup is made on request. Requests
-/// could otherwise displace the record of a lost backup, and so end the fault that reports it.
+/// Requested backups are refused once this many backups of the last day are recorded. Without the
+/// limit, requests could push the record of a lost backup out of the list, which would clear the
+/// fault that reports the loss.
 const MAX_BACKUPS_PER_DAY: usize = 50;
 
 /// Returns true if backups that were taken at these times leave no room for a requested one.
-fn is_at_daily_limit(taken: impl Iterator<Item = Timestamp>, now: Timestamp) -> bool {
+fn is_at_daily_limit(backup_times: impl Iterator<Item = Timestamp>, now: Timestamp) -> bool {
     let since = now.as_millis().saturating_sub(holdfast_core::domain::DAY_MS);
-    taken.filter(|at| at.as_millis() > since).count() >= MAX_BACKUPS_PER_DAY
+    backup_times.filter(|time| time.as_millis() > since).count() >= MAX_BACKUPS_PER_DAY
 }
 
 /// Error from a scheduled backup.
@@ -131,8 +132,9 @@ impl BackupScheduler {
         let consensus = self.context.consensus();
         let record = query::backups(consensus.state_store())?;
         let newest = record.as_ref().map_or(0, BackupRecord::newest_sequence);
-        let taken = record.iter().flat_map(|record| &record.stored).map(|file| file.taken_at);
-        let is_at_limit = is_at_daily_limit(taken, self.context.now());
+        let backup_times =
+            record.iter().flat_map(|record| &record.stored).map(|file| file.taken_at);
+        let is_at_limit = is_at_daily_limit(backup_times, self.context.now());
         let is_ahead = matches!(consensus.current_meta().clock_status(), ClockStatus::Ahead(_));
 
         let result = if is_ahead {
@@ -140,7 +142,7 @@ impl BackupScheduler {
         } else if is_at_limit {
             Err(format!("{MAX_BACKUPS_PER_DAY} backups of the last 24 hours are kept, the maximum"))
         } else {
-            match self.attempt(newest).await {
+            match self.attempt_backup(newest).await {
                 Err(ScheduledBackupError::Service(ServiceError::Store(fault))) => {
                     return Err(fault);
                 }
@@ -149,7 +151,8 @@ impl BackupScheduler {
         };
 
         for request in requests {
-            // A caller that has stopped waiting finds the result in the replicated state.
+            // Sending fails if the caller has stopped waiting. That caller can still find the
+            // result in the replicated state.
             drop(request.send(result.clone()));
         }
 
@@ -200,11 +203,12 @@ impl BackupScheduler {
         }
     }
 
-    /// Makes a test write. Returns zero if it succeeded, and otherwise the delay after `delay`.
+    /// Makes a test write, and returns the delay before it is retried. `delay` is the previous
+    /// retry delay. For both delays, zero means that the test succeeded.
     async fn test_location(&self, delay: Duration) -> Duration {
-        let written = async { self.config.open().await?.test_write().await };
-        let error = match tokio::time::timeout(TEST_TIMEOUT, written).await {
-            Ok(written) => written.err().map(|error| with_causes(&error)),
+        let test_write = async { self.config.open().await?.test_write().await };
+        let error = match tokio::time::timeout(TEST_TIMEOUT, test_write).await {
+            Ok(result) => result.err().map(|error| with_causes(&error)),
             Err(_) => Some(format!("{} hangs, or took more than {TEST_TIMEOUT:?}", self.config.to)),
         };
 
@@ -212,7 +216,8 @@ impl BackupScheduler {
         let problem = error.map(|error| format!("the test write to backup.to failed: {error}"));
         self.update_problems(|problems| problems.test = problem);
 
-        if next.is_zero() && !delay.is_zero() {
+        let has_just_recovered = next.is_zero() && !delay.is_zero();
+        if has_just_recovered {
             self.has_recovered.store(true, Ordering::Relaxed);
         }
 
@@ -224,6 +229,8 @@ impl BackupScheduler {
         let mut inventory = Inventory::new(&self.context, &self.service, &self.config);
         let faults = self.context.consensus().faults();
         let mut next_at = Instant::now();
+
+        // The retry delay, which is zero while the checks succeed.
         let mut delay = Duration::ZERO;
         let mut checked_for = 0;
 
@@ -237,15 +244,17 @@ impl BackupScheduler {
                 continue;
             }
 
-            let checked = inventory.check().await;
-            delay = if checked.is_ok() { Duration::ZERO } else { backoff(delay, CHECK_BACKOFF) };
+            let check_result = inventory.check().await;
+            delay =
+                if check_result.is_ok() { Duration::ZERO } else { backoff(delay, CHECK_BACKOFF) };
             next_at = Instant::now() + if delay.is_zero() { CHECK_INTERVAL } else { delay };
             checked_for = newest;
 
-            match checked {
+            match check_result {
                 Ok(()) => faults.clear(FaultKind::BackupFiles),
                 Err(InventoryError::Service(ServiceError::Store(fault))) => return fault,
-                // The outage is reported already, and must not replace the report of a loss.
+                // The location's outage is already reported as `BackupLocation`. Reporting it here
+                // too would overwrite an earlier report of lost files.
                 Err(InventoryError::Unreadable(_))
                     if faults.is_failing(FaultKind::BackupLocation) => {}
                 Err(error) => faults.report(FaultKind::BackupFiles, with_causes(&error)),
@@ -261,7 +270,8 @@ impl BackupScheduler {
         let mut delay = Duration::ZERO;
 
         loop {
-            // A location that hangs has few threads, which the test write and the backups need.
+            // Wait while the location is failing: if it hangs, its few threads must be left to the
+            // test write and the backups. Also wait for a leader, which the read barrier needs.
             while faults.is_failing(FaultKind::BackupLocation)
                 || !self.context.consensus().knows_leader()
             {
@@ -270,7 +280,7 @@ impl BackupScheduler {
             }
 
             delay = backoff(delay, CHECK_BACKOFF);
-            let result = newer_backup(&self.context, &self.service, &self.config).await;
+            let result = find_newer_backup(&self.context, &self.service, &self.config).await;
             if result.is_ok() {
                 unlisted.clear();
             }
@@ -282,7 +292,7 @@ impl BackupScheduler {
                 }
                 Ok(Some(name)) => newer.report(format_args!("{name} in {}", self.config.to)),
                 Err(InventoryError::Service(ServiceError::Store(fault))) => return fault,
-                // The lack of a quorum is a fault of its own.
+                // The lack of a quorum is reported as a separate fault.
                 Err(InventoryError::Service(_)) => {}
                 Err(error) => unlisted.report(with_causes(&error)),
             }
@@ -291,26 +301,30 @@ impl BackupScheduler {
         }
     }
 
+    /// Creates the scheduled and the requested backups. Returns only if the state store fails.
     async fn create_backups(&self) -> StoreError {
         let mut not_before = Instant::now();
         let mut delay = Duration::ZERO;
-        // Two servers whose clocks disagree must not answer each other's backups endlessly.
+        // The due time for which this server has already stored a backup. Without it, two servers
+        // whose clocks disagree could each reject the other's backup as wrongly dated, and create
+        // new backups endlessly.
         let mut done_for = None;
 
         loop {
             let due = self.config.schedule.due(self.context.now());
-            let turn = match self.turn(due) {
+            let turn = match self.determine_turn(due) {
                 Ok(turn) => turn,
                 Err(fault) => return fault,
             };
 
-            if self.has_recovered.swap(false, Ordering::Relaxed) {
+            let has_recovered = self.has_recovered.swap(false, Ordering::Relaxed);
+            if has_recovered {
                 not_before = Instant::now();
             }
 
             match turn {
                 Turn::Own { newest } if done_for != Some(due) && Instant::now() >= not_before => {
-                    match self.attempt(newest).await {
+                    match self.attempt_backup(newest).await {
                         Ok(is_stored) => done_for = is_stored.then_some(due),
                         Err(ScheduledBackupError::Service(ServiceError::Store(fault))) => {
                             return fault;
@@ -322,6 +336,9 @@ impl BackupScheduler {
                         }
                     }
                 }
+
+                // This server's last attempt failed, but the backup has been stored since, so reset
+                // the backoff and clear the error.
                 Turn::NotDue if !delay.is_zero() => {
                     not_before = Instant::now();
                     delay = Duration::ZERO;
@@ -330,9 +347,9 @@ impl BackupScheduler {
                 Turn::Own { .. } | Turn::Waiting | Turn::NotDue => {}
             }
 
-            if tokio::time::timeout(POLL_INTERVAL, self.requested.notified()).await.is_ok()
-                && let Err(fault) = self.serve_requests().await
-            {
+            let is_requested =
+                tokio::time::timeout(POLL_INTERVAL, self.requested.notified()).await.is_ok();
+            if is_requested && let Err(fault) = self.serve_requests().await {
                 return fault;
             }
         }
@@ -340,7 +357,8 @@ impl BackupScheduler {
 
     fn report_failure(&self, error: &ScheduledBackupError) {
         use ServiceError::{CatchingUp, NoQuorumContact, Raft};
-        // An election is no fault of the location. If the backup stays missing, it becomes overdue.
+        // An election or a missing quorum is not a fault of the backup location. If the backup
+        // stays missing, it is reported as overdue instead.
         let is_fault = !matches!(
             error,
             ScheduledBackupError::Service(Raft(_) | NoQuorumContact { .. } | CatchingUp)
@@ -362,7 +380,7 @@ impl BackupScheduler {
     }
 
     /// Returns whether the backup of the time `due` is missing, and whose turn it is to create it.
-    fn turn(&self, due: Timestamp) -> Result<Turn, StoreError> {
+    fn determine_turn(&self, due: Timestamp) -> Result<Turn, StoreError> {
         let view = self.context.consensus().state_store();
         let meta = StateMeta::load(view)?;
         let record = query::backups(view)?;
@@ -370,41 +388,48 @@ impl BackupScheduler {
         let this_node = self.context.node();
         let now = self.context.now();
 
-        // A restart or new settings can interrupt a requested backup, which no schedule repeats.
+        // A restart or new settings can interrupt a requested backup, and the schedule would not
+        // repeat it. If this server's backup is still recorded as running, treat it as due.
         let is_interrupted =
             record.as_ref().is_some_and(|last| last.node == this_node && last.is_running(now));
         if !is_interrupted && is_stored(record.as_ref(), self.config.location_id, due, now) {
             return Ok(Turn::NotDue);
         }
 
+        // The servers take turns in the order of their ids, except that the leader comes last. A
+        // server's position is the number of members that come before it.
         let start_time = start_time(record.as_ref(), due, now, this_node, |node| {
-            let before = |other: &&NodeId| (**other == leader, **other) < (node == leader, node);
-            meta.members.iter().filter(before).count() as u64
+            meta.members
+                .iter()
+                .filter(|other: &&NodeId| (**other == leader, **other) < (node == leader, node))
+                .count() as u64
         });
 
-        // A backup with a date in the future would pass for the newest one when that date comes.
+        // Do not create a backup while the clock is ahead. The backup would be dated in the future,
+        // and would be mistaken for the newest backup when that date arrives.
         let clock = self.context.consensus().current_meta().clock_status();
         let is_due = now >= start_time && !matches!(clock, ClockStatus::Ahead(_));
         // An attempt before the first election would fail and delay the next attempt.
-        let is_ready = meta.cluster.is_some() && leader.get() != 0 && is_due;
+        let has_leader = leader.get() != 0;
+        let is_ready = meta.cluster.is_some() && has_leader && is_due;
 
         let newest = record.map_or(0, |record| record.newest_sequence());
         Ok(if is_ready { Turn::Own { newest } } else { Turn::Waiting })
     }
 
     /// Creates the backup and records the result. Returns false if another server was faster.
-    async fn attempt(&self, newest: u64) -> Result<bool, ScheduledBackupError> {
+    async fn attempt_backup(&self, newest: u64) -> Result<bool, ScheduledBackupError> {
         let key = self.service.key().await?;
         if !self.service.begin_scheduled(newest).await? {
             return Ok(false);
         }
 
         let started = Instant::now();
-        let stored = self.store_backup(&key).await;
-        let file = match stored {
+        let file = match self.store_backup(&key).await {
             Ok(file) => file,
             Err(error) => {
-                // If the cluster is unavailable too, the other servers take over after a timeout.
+                // Recording the failure fails if the cluster is unavailable too. The other servers
+                // then take over after a timeout.
                 if let Err(error) = self.service.fail_scheduled(&with_causes(&error)).await {
                     tracing::info!(%error, "the failure of the scheduled backup was not recorded");
                 }
@@ -422,16 +447,16 @@ impl BackupScheduler {
 
     async fn store_backup(&self, key: &BackupKey) -> Result<StoredFile, ScheduledBackupError> {
         let location = self.config.open().await?;
-        let taken = self.service.take(key).await?;
-        let taken_at = Timestamp::from_millis(taken.manifest().created_at_ms);
+        let backup = self.service.take_backup(key).await?;
+        let taken_at = Timestamp::from_millis(backup.manifest().created_at_ms);
 
-        let name = BackupName::from_manifest(taken.manifest());
-        let name = name.ok_or(ServiceError::Unexpected("a manifest is malformed"))?;
+        let name = BackupName::from_manifest(backup.manifest())
+            .ok_or(ServiceError::Unexpected("a manifest is malformed"))?;
         let sequence = name.audit_sequence;
         let name = name.to_string();
 
-        let chunks = pieces(taken).map_ok(|(piece, _)| piece).err_into::<ScheduledBackupError>();
-        let (size_bytes, sha256) = location.put(&name, chunks).await?.finish();
+        let chunks = pieces(backup).map_ok(|piece| piece.data).err_into::<ScheduledBackupError>();
+        let FileDigest { size_bytes, sha256 } = location.put(&name, chunks).await?.finish();
 
         Ok(StoredFile {
             taken_at,
@@ -470,17 +495,18 @@ fn backoff(previous: Duration, bounds: BackoffBounds) -> Duration {
 /// Returns whether the location has a backup that was taken since `due`.
 fn is_stored(record: Option<&BackupRecord>, location: u64, due: Timestamp, now: Timestamp) -> bool {
     let stored = record.map_or(&[][..], |record| record.stored.as_slice());
-    let counts =
-        |file: &&StoredFile| file.location == location && !is_in_future(file.taken_at, now);
-    stored.iter().rfind(counts).is_some_and(|newest| newest.taken_at >= due)
+    stored
+        .iter()
+        .rfind(|file: &&StoredFile| file.location == location && !is_in_future(file.taken_at, now))
+        .is_some_and(|newest| newest.taken_at >= due)
 }
 
 /// Returns when `node` should start the backup that became due at `due`. `place` returns a node's
 /// position in the turn order.
 ///
-/// A node that has started the backup and was interrupted retries for as long as it has the
-/// exclusive right to. After that the other nodes take precedence, because that node appears unable
-/// to finish.
+/// If a node was interrupted after starting the backup, it retries for as long as its exclusive
+/// right to the backup lasts. After that the other nodes take precedence, because the interrupted
+/// node appears unable to finish.
 fn start_time(
     record: Option<&BackupRecord>,
     due: Timestamp,
@@ -488,16 +514,17 @@ fn start_time(
     node: NodeId,
     place: impl Fn(NodeId) -> u64,
 ) -> Timestamp {
-    let later = |from: Timestamp, ms: u64| Timestamp::from_millis(from.as_millis() + ms);
-    let begun = record.filter(|record| {
-        record.is_running(now) || record.running && (due..=now).contains(&record.begun_at)
+    let add_millis = |from: Timestamp, ms: u64| Timestamp::from_millis(from.as_millis() + ms);
+    let begun_backup = record.filter(|record| {
+        let has_begun_since_due = record.running && (due..=now).contains(&record.begun_at);
+        record.is_running(now) || has_begun_since_due
     });
 
-    match begun {
-        None => later(due, place(node) * TURN_DELAY_MS),
-        Some(begun) if begun.node == node => due,
-        Some(begun) => {
-            later(begun.begun_at, limits::BACKUP_TIMEOUT_MS + place(node) * TURN_DELAY_MS)
+    match begun_backup {
+        None => add_millis(due, place(node) * TURN_DELAY_MS),
+        Some(backup) if backup.node == node => due,
+        Some(backup) => {
+            add_millis(backup.begun_at, limits::BACKUP_TIMEOUT_MS + place(node) * TURN_DELAY_MS)
         }
     }
 }

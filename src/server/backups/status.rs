@@ -12,9 +12,10 @@ pub(crate) const OVERDUE_MS: u64 = 3 * 3_600_000;
 
 /// Returns the status of the scheduled backups, or `None` before the cluster is initialised.
 ///
-/// The next backup is due at the first scheduled time after the newest one, or after the oldest
-/// audit record. Without a schedule it is due a day later, so that a fault reports a cluster
-/// without backups. One that never had any, such as a test cluster, is not marked as overdue.
+/// The next backup is due at the first scheduled time after the newest backup or, if there is none,
+/// after the oldest audit record. Without a schedule it is due one day after that point, so that a
+/// cluster without recent backups is reported as a fault. A cluster that has no backup location and
+/// never had a backup, such as a test cluster, is not marked as overdue.
 pub(crate) fn backup_status(
     state: &impl Store,
     now: Timestamp,
@@ -30,7 +31,8 @@ pub(crate) fn backup_status(
     let location = settings.get("backup.to").unwrap_or_default().to_owned();
     let due_ms = match Schedule::read(&settings) {
         Ok(schedule) if !location.is_empty() => schedule.next_after(since).as_millis(),
-        // An invalid schedule is reported as a problem of the settings.
+        // Without a location or a valid schedule, allow one day. An invalid schedule is reported
+        // separately, as a problem of the settings.
         Ok(_) | Err(_) => since.as_millis().saturating_add(DAY_MS),
     };
     let late_ms = now.as_millis().saturating_sub(due_ms);

@@ -84,6 +84,12 @@ pub(super) fn add_file(listing: &mut Listing, name: String, info: FileInfo) -> i
     Ok(())
 }
 
+/// The size and the SHA-256 of a file.
+pub(crate) struct FileDigest {
+    pub(crate) size_bytes: u64,
+    pub(crate) sha256: [u8; 32],
+}
+
 /// A writer that computes the size and the SHA-256 of a file.
 #[derive(Default)]
 pub struct Checksum {
@@ -98,8 +104,8 @@ impl Checksum {
     }
 
     /// Returns the size in bytes and the SHA-256.
-    pub(crate) fn finish(self) -> (u64, [u8; 32]) {
-        (self.bytes, self.hasher.finalize().into())
+    pub(crate) fn finish(self) -> FileDigest {
+        FileDigest { size_bytes: self.bytes, sha256: self.hasher.finalize().into() }
     }
 }
 

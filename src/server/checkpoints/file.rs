@@ -41,26 +41,35 @@ impl CheckpointFile {
     /// Opens and locks the checkpoint file for appending, and truncates a torn last line left by a
     /// crash or a full disk. Also returns the file's last checkpoint, if any.
     fn open(&self) -> Result<(File, Option<Checkpoint>), CheckpointFileError> {
-        let opened = open_or_create(&self.path);
-        let (mut file, created) = opened.map_err(|source| self.io(source))?;
+        let OpenedFile { mut file, is_new } =
+            open_or_create(&self.path).map_err(|source| self.io_error(source))?;
 
-        // If another process is appending, fail rather than truncate its line. The next attempt
-        // follows in a second.
-        file.try_lock().map_err(|error| self.io(error.into()))?;
-        if created {
+        // If another process is appending, its unfinished line would look torn and be truncated.
+        // Fail instead; the writer tries again in a second.
+        file.try_lock().map_err(|error| self.io_error(error.into()))?;
+        if is_new {
             return Ok((file, None));
         }
 
-        let (tail, length) = read_tail(&mut file).map_err(|source| self.io(source))?;
-        let complete_bytes =
-            tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at.saturating_add(1));
-        let (lines, torn) = tail.split_at_checked(complete_bytes).unwrap_or_default();
-        let last = lines.strip_suffix(b"\n").and_then(|lines| lines.rsplit(|b| *b == b'\n').next());
-        let last = last.map(|line| self.read(line)).transpose()?;
+        let Tail { bytes: tail, file_length } =
+            read_tail(&mut file).map_err(|source| self.io_error(source))?;
 
+        // Split the tail after its last newline, into the complete lines and a torn remainder.
+        let complete_bytes =
+            tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index.saturating_add(1));
+
+        // The split cannot fail, because `complete_bytes` is at most the tail's length.
+        let (lines, torn) = tail.split_at_checked(complete_bytes).unwrap_or_default();
+        let last = lines
+            .strip_suffix(b"\n")
+            .and_then(|lines| lines.rsplit(|byte| *byte == b'\n').next())
+            .map(|line| self.parse_line(line))
+            .transpose()?;
+
+        // A torn checkpoint either starts with the prefix, or ends inside it.
         if !torn.starts_with(LINE_PREFIX) && !LINE_PREFIX.starts_with(torn) {
             // The partial line is not a checkpoint, so it must not be truncated.
-            return Err(self.content(EvidenceError::TruncatedLine));
+            return Err(self.content_error(EvidenceError::TruncatedLine));
         }
         if !torn.is_empty() {
             tracing::warn!(
@@ -68,16 +77,20 @@ impl CheckpointFile {
                 event = "checkpoint.torn_line_removed",
                 "removed an incomplete last checkpoint"
             );
-            let torn = u64::try_from(torn.len()).unwrap_or(0);
-            file.set_len(length.saturating_sub(torn)).map_err(|source| self.io(source))?;
+
+            // The conversion cannot fail, because a length always fits in a `u64`.
+            let torn_bytes = u64::try_from(torn.len()).unwrap_or(0);
+            file.set_len(file_length.saturating_sub(torn_bytes))
+                .map_err(|source| self.io_error(source))?;
         }
 
-        file.seek(SeekFrom::End(0)).map_err(|source| self.io(source))?;
+        file.seek(SeekFrom::End(0)).map_err(|source| self.io_error(source))?;
         Ok((file, last))
     }
 
-    fn read(&self, line: &[u8]) -> Result<Checkpoint, CheckpointFileError> {
-        let checkpoint = Checkpoint::from_line(line).map_err(|source| self.content(source))?;
+    fn parse_line(&self, line: &[u8]) -> Result<Checkpoint, CheckpointFileError> {
+        let checkpoint =
+            Checkpoint::from_line(line).map_err(|source| self.content_error(source))?;
         if checkpoint.cluster != self.cluster {
             let path = self.path.clone();
             let actual = checkpoint.cluster;
@@ -87,11 +100,11 @@ impl CheckpointFile {
         Ok(checkpoint)
     }
 
-    fn io(&self, source: std::io::Error) -> CheckpointFileError {
+    fn io_error(&self, source: std::io::Error) -> CheckpointFileError {
         CheckpointFileError::Io { path: self.path.clone(), source }
     }
 
-    fn content(&self, source: EvidenceError) -> CheckpointFileError {
+    fn content_error(&self, source: EvidenceError) -> CheckpointFileError {
         CheckpointFileError::Content { path: self.path.clone(), source }
     }
 }
@@ -106,45 +119,59 @@ impl CheckpointSink for CheckpointFile {
     /// Appends a checkpoint to the file and syncs it to disk. Reopens the file on each call, so
     /// that the file can be rotated.
     fn append(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointFileError> {
-        let line = checkpoint.to_line().map_err(|error| self.io(error.into()))?;
+        let line = checkpoint.to_line().map_err(|error| self.io_error(error.into()))?;
         let (mut file, _) = self.open()?;
-        file.write_all(line.as_bytes())
-            .and_then(|()| file.sync_all())
-            .map_err(|source| self.io(source))
+        file.write_all(line.as_bytes()).map_err(|source| self.io_error(source))?;
+        file.sync_all().map_err(|source| self.io_error(source))
     }
 }
 
-/// Opens or creates a file for appending. Also returns whether the file was created.
-pub(in super::super) fn open_or_create(path: &Path) -> std::io::Result<(File, bool)> {
+/// A file that is open for appending.
+pub(in super::super) struct OpenedFile {
+    pub(in super::super) file: File,
+    /// Whether this call has created the file.
+    is_new: bool,
+}
+
+/// Opens or creates a file for appending.
+pub(in super::super) fn open_or_create(path: &Path) -> std::io::Result<OpenedFile> {
     let mut options = OpenOptions::new();
     options.read(true).append(true);
     match options.open(path) {
+        Ok(file) => return Ok(OpenedFile { file, is_new: false }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        opened => return opened.map(|file| (file, false)),
+        Err(error) => return Err(error),
     }
 
-    // Unlike `create`, `create_new` follows no dangling link.
-    let opened = match options.clone().create_new(true).mode(0o640).open(path) {
+    // Use `create_new`, because `create` would follow a dangling symbolic link.
+    let opened_file = match options.clone().create_new(true).mode(0o640).open(path) {
+        Ok(file) => OpenedFile { file, is_new: true },
         // Another task, or another server on the same share, has just created the file.
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-            (options.open(path)?, false)
+            OpenedFile { file: options.open(path)?, is_new: false }
         }
-        created => (created?, true),
+        Err(error) => return Err(error),
     };
 
     File::open(parent(path))?.sync_all()?;
-    Ok(opened)
+    Ok(opened_file)
 }
 
-/// Returns the tail of a file, long enough for one complete and one torn line, and the file's
-/// length.
-fn read_tail(file: &mut File) -> std::io::Result<(Vec<u8>, u64)> {
-    let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(MAX_LINE_BYTES.saturating_mul(2))))?;
+/// The end of a file.
+struct Tail {
+    bytes: Vec<u8>,
+    /// The length of the whole file, in bytes.
+    file_length: u64,
+}
 
-    let mut tail = Vec::new();
-    file.read_to_end(&mut tail)?;
-    Ok((tail, length))
+/// Returns the tail of a file, long enough for one complete and one torn line.
+fn read_tail(file: &mut File) -> std::io::Result<Tail> {
+    let file_length = file.metadata()?.len();
+    file.seek(SeekFrom::Start(file_length.saturating_sub(MAX_LINE_BYTES.saturating_mul(2))))?;
+
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes)?;
+    Ok(Tail { bytes, file_length })
 }
 
 #[cfg(test)]

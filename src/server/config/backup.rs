@@ -49,7 +49,8 @@ pub(crate) struct BackupConfig {
 impl BackupConfig {
     /// Returns true if the administrators have accepted the loss of what was stored at `taken_at`.
     pub(crate) fn accepts_loss(&self, taken_at: Timestamp, now: Timestamp) -> bool {
-        // A time in the future would accept losses that have not happened yet.
+        // Ignore `accept_loss_before` while it is in the future, because it would accept losses
+        // that have not happened yet.
         taken_at < self.accept_loss_before && self.accept_loss_before <= now
     }
 
@@ -68,12 +69,13 @@ impl BackupConfig {
 
         let to = required("backup.to", reader.text("backup.to"))?;
         let access = match to.strip_prefix("s3://") {
-            Some(location) if bucket::split(location).is_none() => {
+            Some(location) if bucket::split_location(location).is_none() => {
                 return Err(invalid_setting("backup.to", "must name a bucket: s3://BUCKET/PREFIX"));
             }
-            Some(_) => Some(bucket_access(reader)?),
+            Some(_) => Some(read_bucket_access(reader)?),
             None => {
-                // The directory need not exist: a share may be mounted later, or only elsewhere.
+                // Check only the path, not that the directory exists: a share may be mounted later,
+                // or only on other servers.
                 reserved.check_name("backup.to", Path::new(&to))?;
                 if let Some(key) = BUCKET_KEYS.into_iter().find(|key| reader.text(key).is_some()) {
                     return Err(invalid_setting(key, "is only allowed with an s3:// backup.to"));
@@ -83,11 +85,13 @@ impl BackupConfig {
         };
 
         let key = "backup.accept_loss_before";
-        let accepted = match reader.text(key) {
-            Some(text) => Some(parse_time(&text).map_err(|problem| invalid_setting(key, problem))?),
-            None => None,
+        let accept_loss_before_ms = match reader.text(key) {
+            Some(text) => {
+                let time = parse_time(&text).map_err(|problem| invalid_setting(key, problem))?;
+                u64::try_from(time.as_millisecond()).unwrap_or(0)
+            }
+            None => 0,
         };
-        let accepted_ms = accepted.and_then(|time| time.as_millisecond().try_into().ok());
 
         Ok(Some(Self {
             to,
@@ -96,25 +100,32 @@ impl BackupConfig {
             location_id: location_id(reader.settings),
             schedule: Schedule::read(reader.settings)?,
             store_deletes: reader.settings.get("backup.deleted_by") == Some("store"),
-            accept_loss_before: Timestamp::from_millis(accepted_ms.unwrap_or(0)),
+            accept_loss_before: Timestamp::from_millis(accept_loss_before_ms),
             keep_days,
             keep_weeks,
             keep_months,
         }))
     }
 
-    /// Opens the location, unless a link leads it into the server's own files.
+    /// Opens the location. Fails if its path resolves, through a symbolic link, to the server's own
+    /// files.
     pub(crate) async fn open(&self) -> Result<BackupLocation, BackupLocationError> {
         let reserved = self.reserved.clone();
-        let check = move |path: &Path| reserved.check_target(path);
-        BackupLocation::open_with(&self.to, self.access.clone(), check).await
+        BackupLocation::open_with(&self.to, self.access.clone(), move |path| {
+            reserved.check_target(path)
+        })
+        .await
     }
 }
 
 /// Returns the hash of the settings that name the location.
 pub(crate) fn location_id(settings: &Settings) -> u64 {
-    let part = |key| settings.get_or_default(key).trim_end_matches('/');
-    let hash = Sha256::digest([part("backup.to"), part("backup.endpoint")].join("\n"));
+    let trimmed_setting = |key| settings.get_or_default(key).trim_end_matches('/');
+    let hash = Sha256::digest(
+        [trimmed_setting("backup.to"), trimmed_setting("backup.endpoint")].join("\n"),
+    );
+
+    // The fallback is unreachable, because a SHA-256 hash is longer than eight bytes.
     hash.first_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
@@ -125,10 +136,15 @@ pub(crate) struct Schedule(Vec<TimeOfDay>);
 impl Schedule {
     /// Validates `backup.at`. Unlike the location, it can be read on a sealed server.
     pub(crate) fn read(settings: &Settings) -> Result<Self, ConfigError> {
-        let times = settings.list("backup.at").into_iter().map(str::parse);
-        times.collect::<Result<_, ()>>().map(Self).map_err(|()| {
-            invalid_setting("backup.at", "must be times of the day in UTC, such as 02:00")
-        })
+        settings
+            .list("backup.at")
+            .into_iter()
+            .map(str::parse)
+            .collect::<Result<_, ()>>()
+            .map(Self)
+            .map_err(|()| {
+                invalid_setting("backup.at", "must be times of the day in UTC, such as 02:00")
+            })
     }
 
     /// Returns the first scheduled backup time after `time`.
@@ -136,12 +152,14 @@ impl Schedule {
         let time = time.as_millis();
         let today = time - time % DAY_MS;
 
-        let next = |at: &TimeOfDay| {
-            let at = today.saturating_add(u64::from(at.0) * MINUTE_MS);
-            if at > time { at } else { at.saturating_add(DAY_MS) }
-        };
-
-        Timestamp::from_millis(self.0.iter().map(next).min().unwrap_or_default())
+        let next_ms = self
+            .0
+            .iter()
+            .map(|time_of_day| today.saturating_add(u64::from(time_of_day.0) * MINUTE_MS))
+            .map(|due_ms| if due_ms > time { due_ms } else { due_ms.saturating_add(DAY_MS) })
+            .min()
+            .unwrap_or_default();
+        Timestamp::from_millis(next_ms)
     }
 
     /// Returns the latest scheduled backup time that is not after `now`.
@@ -149,12 +167,14 @@ impl Schedule {
         let now = now.as_millis();
         let today = now - now % DAY_MS;
 
-        let last = |at: &TimeOfDay| {
-            let at = today + u64::from(at.0) * MINUTE_MS;
-            if at <= now { at } else { at.saturating_sub(DAY_MS) }
-        };
-
-        Timestamp::from_millis(self.0.iter().map(last).max().unwrap_or_default())
+        let last_ms = self
+            .0
+            .iter()
+            .map(|time_of_day| today + u64::from(time_of_day.0) * MINUTE_MS)
+            .map(|due_ms| if due_ms <= now { due_ms } else { due_ms.saturating_sub(DAY_MS) })
+            .max()
+            .unwrap_or_default();
+        Timestamp::from_millis(last_ms)
     }
 }
 
@@ -166,14 +186,18 @@ impl FromStr for TimeOfDay {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let (hours, minutes) = text.split_once(':').filter(|_| text.len() == 5).ok_or(())?;
+        if text.len() != 5 {
+            return Err(());
+        }
+
+        let (hours, minutes) = text.split_once(':').ok_or(())?;
         let hours: u16 = hours.parse().map_err(|_| ())?;
         let minutes: u16 = minutes.parse().map_err(|_| ())?;
         if hours < 24 && minutes < 60 { Ok(Self(hours * 60 + minutes)) } else { Err(()) }
     }
 }
 
-fn bucket_access(reader: SettingsReader<'_>) -> Result<BucketAccess, ConfigError> {
+fn read_bucket_access(reader: SettingsReader<'_>) -> Result<BucketAccess, ConfigError> {
     let [id, secret, region, endpoint, ca] = BUCKET_KEYS;
     let access = BucketAccess {
         key_id: required(id, reader.text(id))?,

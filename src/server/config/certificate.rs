@@ -17,21 +17,23 @@ impl TlsPaths {
     /// extends `tls.cert`, and otherwise `tls.cert`. A damaged renewal is not an error, because the
     /// server obtains it again.
     pub fn current_cert(&self, data_dir: &Path) -> PathBuf {
-        let stored = data_dir.join(RENEWED_CERTIFICATE_FILE);
-        if self.is_extended_by(&stored) == Some(true) { stored } else { self.cert.clone() }
+        let renewal = data_dir.join(RENEWED_CERTIFICATE_FILE);
+        if self.is_extended_by(&renewal) == Some(true) { renewal } else { self.cert.clone() }
     }
 
-    fn is_extended_by(&self, stored: &Path) -> Option<bool> {
-        let stored = read_pem_chain(stored).ok()?;
+    /// Returns whether `renewal_file` holds a valid renewal of `tls.cert` that expires later than
+    /// `tls.cert`. Returns `None` if a file cannot be read or verified, or is not a renewal.
+    fn is_extended_by(&self, renewal_file: &Path) -> Option<bool> {
+        let renewal_chain = read_pem_chain(renewal_file).ok()?;
         let node_ca = Authority::from_pem_file("node", &self.node_ca).ok()?;
-        let renewal = node_ca.verify(&stored, Purpose::Server, chain_not_before(&stored).ok()?);
-        let renewal = renewal.ok()?;
+        let valid_from = chain_not_before(&renewal_chain).ok()?;
+        let renewal = node_ca.verify(&renewal_chain, Purpose::Server, valid_from).ok()?;
 
-        let issued = read_pem_chain(&self.cert).ok()?;
-        let issued = issued.first()?;
+        let issued_chain = read_pem_chain(&self.cert).ok()?;
+        let issued_leaf = issued_chain.first()?;
         Some(
-            renewal.renews? == first_fingerprint(issued).ok()?
-                && renewal.not_after > not_after(issued).ok()?,
+            renewal.renews? == first_fingerprint(issued_leaf).ok()?
+                && renewal.not_after > not_after(issued_leaf).ok()?,
         )
     }
 }

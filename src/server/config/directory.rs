@@ -4,15 +4,15 @@ use holdfast_auth::directory::{Directory, DirectoryRules};
 use holdfast_core::causes::with_causes;
 use holdfast_core::settings::{ConfigError, invalid_setting, is_host_and_port, required};
 
-use super::reader::{SettingsReader, name};
+use super::reader::{SettingsReader, validate_name};
 
 /// Maximum number of domain controllers. If all of them hang, the portal must still answer within
 /// its request timeout.
 const MAX_CONTROLLERS: usize = 4;
 
-/// Creates the client of the domain, or returns `None` if no `directory.*` setting is set. A
-/// person's account name counts in all `account_domains`.
-pub(super) fn directory(
+/// Creates the Active Directory client, or returns `None` if no `directory.*` setting is set. A
+/// person's account name is valid in each of the `account_domains`.
+pub(super) fn read_directory(
     reader: SettingsReader<'_>,
     account_domains: Vec<String>,
 ) -> Result<Option<Directory>, ConfigError> {
@@ -22,11 +22,9 @@ pub(super) fn directory(
 
     let key = "directory.controllers";
     let controllers = reader.list(key);
-    let is_url = |url: &String| {
-        let host = url.strip_prefix("ldaps://").filter(|host| !host.starts_with('['));
-        host.is_some_and(|host| is_host_and_port(host) || is_host_and_port(&format!("{host}:636")))
-    };
-    if !(1..=MAX_CONTROLLERS).contains(&controllers.len()) || !controllers.iter().all(is_url) {
+    if !(1..=MAX_CONTROLLERS).contains(&controllers.len())
+        || !controllers.iter().all(|url| is_controller_url(url))
+    {
         let problem =
             format!("must be 1 to {MAX_CONTROLLERS} URLs such as ldaps://dc1.corp.example");
         return Err(invalid_setting(key, problem));
@@ -38,7 +36,8 @@ pub(super) fn directory(
         return Err(invalid_setting(key, problem));
     }
 
-    // The requirement outlasts the other `oidc.*` settings, and a password cannot meet it.
+    // These two settings stay in force after the other `oidc.*` settings are removed. They require
+    // a second factor, which a login with only a password cannot provide.
     for factor in ["oidc.second_factor_acr", "oidc.second_factor_amr"] {
         if reader.text(factor).is_some() {
             let problem = format!(
@@ -53,11 +52,21 @@ pub(super) fn directory(
     let rules = DirectoryRules {
         login_digest: reader.settings.login_digest(),
         controllers,
-        user: name("directory.user", required("directory.user", reader.text("directory.user"))?)?,
+        user: validate_name(
+            "directory.user",
+            required("directory.user", reader.text("directory.user"))?,
+        )?,
         password: required("directory.password", reader.secret("directory.password")?)?,
         account_domains,
     };
 
-    let client = Directory::new(rules, ca);
-    client.map(Some).map_err(|error| invalid_setting("directory.ca", with_causes(&error)))
+    Directory::new(rules, ca)
+        .map(Some)
+        .map_err(|error| invalid_setting("directory.ca", with_causes(&error)))
+}
+
+/// Returns whether `url` is `ldaps://`, a host other than an IPv6 address, and an optional port.
+fn is_controller_url(url: &str) -> bool {
+    let Some(host) = url.strip_prefix("ldaps://") else { return false };
+    !host.starts_with('[') && (is_host_and_port(host) || is_host_and_port(&format!("{host}:636")))
 }

@@ -35,8 +35,8 @@ impl RecordsFile {
         let Some(path) = reader.text(key).map(PathBuf::from) else { return Ok(None) };
 
         reserved.check_name(key, &path)?;
-        // An administrator of the cluster must not be able to append to a host's keys or
-        // configuration.
+        // Require this extension, so that an administrator of the cluster cannot make the server
+        // append to a host's key files or configuration files.
         if path.extension().is_none_or(|extension| extension != "jsonl") {
             return Err(invalid_setting(key, "must end in .jsonl"));
         }
@@ -44,14 +44,17 @@ impl RecordsFile {
         Ok(Some(Self { path, reserved: reserved.clone() }))
     }
 
-    /// Creates the file if it is missing, and checks that records may be appended to it: it is not
-    /// one of the server's own files, and has no other JSON lines, as an audit archive does.
+    /// Creates the file if it is missing, and checks that records may be appended to it. The file
+    /// must not be one of the server's own files, and must not hold JSON lines of another kind,
+    /// such as those of an audit archive.
     pub(crate) fn prepare(&self) -> io::Result<()> {
         self.reserved.check_target(&self.path)?;
 
+        let file = open_or_create(&self.path)?.file;
         let mut start = Vec::new();
-        open_or_create(&self.path)?.0.take(RECORD_START.len() as u64).read_to_end(&mut start)?;
-        // A crash may have left a partial line or zeros.
+        file.take(RECORD_START.len() as u64).read_to_end(&mut start)?;
+        // Refuse only JSON that does not begin like a record. Other content is accepted, because a
+        // crash may have left a partial line or zeros.
         if start.starts_with(b"{") && !RECORD_START.starts_with(&start) {
             return Err(io::Error::other("it contains something other than forwarded records"));
         }
@@ -74,17 +77,22 @@ impl SyslogConfig {
             return Ok(None);
         }
 
-        let target = required("audit.syslog", reader.text("audit.syslog"))?.parse::<SyslogTarget>();
-        let target = target.map_err(|problem| invalid_setting("audit.syslog", problem))?;
+        let target = required("audit.syslog", reader.text("audit.syslog"))?
+            .parse::<SyslogTarget>()
+            .map_err(|problem| invalid_setting("audit.syslog", problem))?;
 
-        let invalid = |problem: &str| invalid_setting("audit.syslog_ca", problem);
+        let invalid_ca_error = |problem: &str| invalid_setting("audit.syslog_ca", problem);
         let ca = match (target.tls, reader.certificates("audit.syslog_ca")?) {
             (true, Some(certificates)) => Some(
                 Authority::from_der("collector", certificates)
-                    .map_err(|error| invalid(&error.to_string()))?,
+                    .map_err(|error| invalid_ca_error(&error.to_string()))?,
             ),
-            (true, None) => return Err(invalid("is missing: tls:// needs the syslog server's CA")),
-            (false, Some(_)) => return Err(invalid("is only allowed with a tls:// syslog server")),
+            (true, None) => {
+                return Err(invalid_ca_error("is missing: tls:// needs the syslog server's CA"));
+            }
+            (false, Some(_)) => {
+                return Err(invalid_ca_error("is only allowed with a tls:// syslog server"));
+            }
             (false, None) => None,
         };
 

@@ -4,8 +4,8 @@ use holdfast_auth::directory::Directory;
 use holdfast_auth::oidc::{LoginClient, Reauthentication, TokenVerifier};
 use holdfast_core::settings::{ConfigError, invalid_setting};
 
-use super::directory::directory;
-use super::oidc::oidc;
+use super::directory::read_directory;
+use super::oidc::read_oidc;
 use super::reader::SettingsReader;
 use super::self_service::account_claims;
 
@@ -24,8 +24,8 @@ impl LoginConfig {
     /// Validates the settings, and creates the clients without connecting to anything.
     pub fn read(reader: SettingsReader<'_>) -> Result<Self, ConfigError> {
         let claims = account_claims(reader)?;
-        let directory = directory(reader, claims.keys().cloned().collect())?;
-        let tokens = oidc(reader, claims)?;
+        let directory = read_directory(reader, claims.keys().cloned().collect())?;
+        let tokens = read_oidc(reader, claims)?;
 
         let secret = reader.secret("portal.client_secret")?;
         let max_login_age_s = reader.number("portal.max_login_age_s", 300..=28_800)?;
@@ -49,7 +49,8 @@ impl LoginConfig {
         Ok(Self { tokens, client, directory })
     }
 
-    /// Checks that the portal has its URL if people log in there. Their cookies belong to one name.
+    /// Checks that `portal.url` is set if people log in to the portal, because login cookies are
+    /// bound to one host name.
     pub(super) fn check_url(reader: SettingsReader<'_>) -> Result<(), ConfigError> {
         let is_set = |key| reader.settings.get(key).is_some();
         if (is_set("portal.client_id") || is_set("directory.controllers")) && !is_set("portal.url")

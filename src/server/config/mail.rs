@@ -13,8 +13,15 @@ use super::reader::SettingsReader;
 /// The placeholder for the account name in an address template.
 pub(crate) const NAME_PLACEHOLDER: &str = "{name}";
 
-/// Maximum number of entered addresses. A test sends to all of them within its timeout.
+/// Maximum number of addresses in `mail.administrators`. A mail test must be able to send to all of
+/// them within its timeout.
 const MAX_ADMINISTRATOR_ADDRESSES: usize = 10;
+
+/// User name and password for SMTP authentication.
+pub(crate) struct SmtpLogin {
+    pub(crate) user: String,
+    pub(crate) password: Zeroizing<String>,
+}
 
 /// Settings for notifying a device's users of disclosures by email.
 pub(crate) struct MailConfig {
@@ -24,12 +31,13 @@ pub(crate) struct MailConfig {
     pub(crate) cas: TrustedCas,
     /// Sender address of the disclosure notification emails.
     pub(crate) from: String,
-    /// User name and password for SMTP authentication.
-    pub(crate) credentials: Option<(String, Zeroizing<String>)>,
+    /// The login at the mail server; `None` if it needs none.
+    pub(crate) credentials: Option<SmtpLogin>,
     /// For each account domain, the template that turns an account name into an email address, such
     /// as `{name}@corp.example`.
     pub(crate) addresses: BTreeMap<String, String>,
-    /// The addresses that get the administrators' mail; empty if the templates decide.
+    /// The recipients of mail for the administrators. If empty, their addresses are derived from
+    /// the templates.
     pub(crate) administrators: Vec<Address>,
 }
 
@@ -43,11 +51,16 @@ pub(crate) fn administrator_addresses(settings: &Settings) -> Result<Vec<Address
         return Err(invalid_setting(key, problem));
     }
 
-    let parse = |entry: &str| {
-        let problem = format!("{entry:?} is not a mail address such as ruth@example.org");
-        entry.parse().map_err(|_| invalid_setting(key, problem))
-    };
-    entries.into_iter().map(parse).collect()
+    let mut addresses = Vec::new();
+    for entry in entries {
+        let Ok(address) = entry.parse::<Address>() else {
+            let problem = format!("{entry:?} is not a mail address such as ruth@example.org");
+            return Err(invalid_setting(key, problem));
+        };
+        addresses.push(address);
+    }
+
+    Ok(addresses)
 }
 
 /// Returns whether this SMTP server URL enforces TLS before anything sensitive is sent.
@@ -72,8 +85,11 @@ impl MailConfig {
         }
 
         let server = required("mail.server", reader.text("mail.server"))?;
-        let authority = server.split_once("://").map_or("", |(_, rest)| rest);
-        if authority.split('/').next().unwrap_or_default().contains('@') {
+        let authority = server
+            .split_once("://")
+            .and_then(|(_, rest)| rest.split('/').next())
+            .unwrap_or_default();
+        if authority.contains('@') {
             let problem = "must not hold a user: see mail.user, mail.password";
             return Err(invalid_setting("mail.server", problem));
         }
@@ -89,9 +105,8 @@ impl MailConfig {
             return Err(invalid_setting("mail.server", problem));
         }
 
-        let addresses =
-            Some(reader.settings.table("mail.addresses")).filter(|templates| !templates.is_empty());
-        let addresses = required("mail.addresses", addresses)?;
+        let templates = reader.settings.table("mail.addresses");
+        let addresses = required("mail.addresses", (!templates.is_empty()).then_some(templates))?;
         if let Some(rule) = addresses.values().find(|rule| !rule.contains(NAME_PLACEHOLDER)) {
             let problem =
                 format!("{rule:?} has no {NAME_PLACEHOLDER}: all mail would go to one address");
@@ -101,7 +116,7 @@ impl MailConfig {
         let from = required("mail.from", reader.text("mail.from"))?;
         let cas = TrustedCas::new(reader.certificates("mail.ca")?);
         let administrators = administrator_addresses(reader.settings)?;
-        let credentials = user.zip(password);
+        let credentials = user.zip(password).map(|(user, password)| SmtpLogin { user, password });
 
         Ok(Some(Self { server, cas, from, credentials, addresses, administrators }))
     }

@@ -26,20 +26,20 @@ pub struct PortalConfig {
 impl PortalConfig {
     /// Validates the settings.
     pub fn read(reader: SettingsReader<'_>) -> Result<Self, ConfigError> {
-        let url = |key| reader.text(key).map(|url| public_url(key, &url)).transpose();
-        let invalid = |key| move |error: FieldError| invalid_setting(key, error.problem);
+        let read_url = |key| reader.text(key).map(|url| validate_public_url(key, &url)).transpose();
+        let to_setting_error = |key| move |error: FieldError| invalid_setting(key, error.problem);
 
         let mut branding = Branding::default();
         if let Some(color) = reader.settings.get("portal.color") {
-            branding = branding.colored(color).map_err(invalid("portal.color"))?;
+            branding = branding.colored(color).map_err(to_setting_error("portal.color"))?;
         }
         if let Some(logo) = reader.settings.file("portal.logo") {
-            branding = branding.with_logo(logo).map_err(invalid("portal.logo"))?;
+            branding = branding.with_logo(logo).map_err(to_setting_error("portal.logo"))?;
         }
 
         Ok(Self {
-            url: url("portal.url")?,
-            self_service_url: url("portal.self_service_url")?,
+            url: read_url("portal.url")?,
+            self_service_url: read_url("portal.self_service_url")?,
             notice: reader.text("portal.notice").unwrap_or_default(),
             help_desk: reader.text("portal.help_desk").unwrap_or_default(),
             branding,
@@ -49,7 +49,7 @@ impl PortalConfig {
 
 /// Validates a public `https://` URL of the portal and converts it to lower case, because it is
 /// later compared with the host that browsers request.
-fn public_url(key: &'static str, url: &str) -> Result<String, ConfigError> {
+fn validate_public_url(key: &'static str, url: &str) -> Result<String, ConfigError> {
     let host = url.strip_prefix("https://").unwrap_or_default();
     let is_host_with = |port| is_host_and_port(&format!("{host}{port}"));
     if Fetcher::accepts_url(url) && (is_host_with("") || is_host_with(":443")) {

@@ -29,16 +29,18 @@ pub(crate) struct PortalCertificate {
 impl PortalCertificate {
     /// Validates the certificate and its key. Returns `None` if neither is set.
     pub(crate) fn read(reader: SettingsReader<'_>) -> Result<Option<Self>, ConfigError> {
-        let Some(chain) = Self::chain(reader)? else { return Ok(None) };
+        let Some(chain) = Self::read_chain(reader)? else { return Ok(None) };
 
         let leaf = chain.first().ok_or_else(malformed)?;
         let Validity { not_before, not_after } = validity_period(leaf).map_err(|_| malformed())?;
         let fingerprint = Fingerprint::of(leaf);
 
-        let key = reader.secret(PRIVATE_KEY)?.and_then(|pem| browser_signing_key(pem.as_bytes()));
         let problem = "must be one RSA, ECDSA or Ed25519 key in PEM format, without a passphrase";
-        let key =
-            CertifiedKey::new(chain, key.ok_or_else(|| invalid_setting(PRIVATE_KEY, problem))?);
+        let signing_key = reader
+            .secret(PRIVATE_KEY)?
+            .and_then(|pem| browser_signing_key(pem.as_bytes()))
+            .ok_or_else(|| invalid_setting(PRIVATE_KEY, problem))?;
+        let key = CertifiedKey::new(chain, signing_key);
 
         let problem = "does not belong to the first certificate of the chain";
         key.keys_match().map_err(|_| invalid_setting(PRIVATE_KEY, problem))?;
@@ -47,36 +49,38 @@ impl PortalCertificate {
         Ok(Some(Self { key: Arc::new(key), fingerprint, expiry, not_before }))
     }
 
-    /// Checks a change of the settings `old`. `new` has only the secrets that the change supplies.
-    /// After a visit, browsers offer no way past a certificate that is not valid.
+    /// Checks a change from the settings `old` to `new`, which has only the secrets that the change
+    /// supplies. A certificate that is not currently valid is refused, because a browser that has
+    /// visited the portal before offers no way to bypass a certificate error.
     pub(crate) fn check_change(
         old: &Settings,
         new: SettingsReader<'_>,
         now: Timestamp,
     ) -> Result<(), FieldError> {
         if !new.secrets.contains_key(PRIVATE_KEY) {
-            let is_new = |chain| Some(chain) != old.get(CERTIFICATE);
-            if !new.settings.get(CERTIFICATE).is_some_and(is_new) {
+            let new_chain = new.settings.get(CERTIFICATE);
+            if new_chain.is_none() || new_chain == old.get(CERTIFICATE) {
                 return Ok(());
             }
 
-            // A .pfx file contains the key, so the advice to convert it comes first.
+            // Parse the certificate before reporting the missing key. If the user supplied a .pfx
+            // file, which contains the key, the parser's advice to convert the file is the more
+            // useful error.
             new.certificates(CERTIFICATE).map_err(field_error)?;
             return Err(FieldError::new(PRIVATE_KEY, "must be given with a new certificate"));
         }
 
-        match Self::read(new).map_err(field_error)? {
-            Some(certificate)
-                if !(certificate.not_before..certificate.expiry.not_after).contains(&now) =>
-            {
-                Err(FieldError::new(CERTIFICATE, "has expired or is not valid yet"))
-            }
-            Some(_) | None => Ok(()),
+        if let Some(certificate) = Self::read(new).map_err(field_error)?
+            && !(certificate.not_before..certificate.expiry.not_after).contains(&now)
+        {
+            return Err(FieldError::new(CERTIFICATE, "has expired or is not valid yet"));
         }
+
+        Ok(())
     }
 
     /// Returns the chain, after the checks that do not need the decrypted key.
-    pub(super) fn chain(
+    pub(super) fn read_chain(
         reader: SettingsReader<'_>,
     ) -> Result<Option<Vec<CertificateDer<'static>>>, ConfigError> {
         let settings = reader.settings;
@@ -87,11 +91,14 @@ impl PortalCertificate {
             (Some(chain), Some(_)) => chain,
         };
 
-        let leaf = chain.first().and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
-        let leaf = leaf.ok_or_else(malformed)?;
+        let leaf = chain
+            .first()
+            .and_then(|leaf| ParsedCertificate::try_from(leaf).ok())
+            .ok_or_else(malformed)?;
 
-        let missing = || invalid_setting("portal.url", "is required with a certificate");
-        let url = settings.get("portal.url").ok_or_else(missing)?;
+        let url = settings
+            .get("portal.url")
+            .ok_or_else(|| invalid_setting("portal.url", "is required with a certificate"))?;
         for url in [url].into_iter().chain(settings.get("portal.self_service_url")) {
             let uri = url.parse::<http::Uri>().ok();
             let host = uri.as_ref().and_then(http::Uri::host).unwrap_or(url);

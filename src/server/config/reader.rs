@@ -35,9 +35,10 @@ impl SettingsReader<'_> {
     ) -> Result<u64, ConfigError> {
         let least = *range.start();
         let most = *range.end();
-        let invalid = |_| invalid_setting(key, format!("must be a number from {least} to {most}"));
 
-        let number = self.settings.get_or_default(key).parse().map_err(invalid)?;
+        let number = self.settings.get_or_default(key).parse().map_err(|_| {
+            invalid_setting(key, format!("must be a number from {least} to {most}"))
+        })?;
         between(key, None, number, range)
     }
 
@@ -46,8 +47,11 @@ impl SettingsReader<'_> {
         &self,
         key: &'static str,
     ) -> Result<Option<Vec<CertificateDer<'static>>>, ConfigError> {
-        let parsed = self.settings.file(key).map(|text| parse_pem_certificates(&text));
-        parsed.transpose().map_err(|problem| invalid_setting(key, problem))
+        self.settings
+            .file(key)
+            .map(|text| parse_pem_certificates(&text))
+            .transpose()
+            .map_err(|problem| invalid_setting(key, problem))
     }
 
     /// Returns a secret, or `None` if it is not set.
@@ -55,15 +59,18 @@ impl SettingsReader<'_> {
         &self,
         key: &'static str,
     ) -> Result<Option<Zeroizing<String>>, ConfigError> {
+        if self.settings.get(key).is_none() {
+            return Ok(None);
+        }
+
         let problem = "is not decrypted: unseal this server, or else set the secret again";
-        let opened =
-            |_| self.secrets.get(key).cloned().ok_or_else(|| invalid_setting(key, problem));
-        self.settings.get(key).map(opened).transpose()
+        let secret = self.secrets.get(key).cloned().ok_or_else(|| invalid_setting(key, problem))?;
+        Ok(Some(secret))
     }
 }
 
 /// Validates a name that a provider or a directory defines, such as an audience or a claim.
-pub(super) fn name(key: &'static str, text: String) -> Result<String, ConfigError> {
+pub(super) fn validate_name(key: &'static str, text: String) -> Result<String, ConfigError> {
     let fits = (1..=holdfast_core::domain::limits::MAX_NAME_BYTES).contains(&text.len());
     if fits && !text.chars().any(char::is_control) {
         Ok(text)

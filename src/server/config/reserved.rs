@@ -36,8 +36,9 @@ impl ReservedPaths {
         reserved
     }
 
-    /// Returns only a data directory. Replacing it with an old copy must not roll back checkpoints,
-    /// forwarded audit records or backups too.
+    /// Returns a set that holds only the data directory. Checkpoints, forwarded audit records and
+    /// backups must lie outside it, so that they are not rolled back when the directory is replaced
+    /// with an old copy.
     pub(super) fn data_dir(path: &Path) -> Self {
         Self(vec![ReservedPath { key: "data_dir", path: path.to_owned() }])
     }
@@ -69,9 +70,13 @@ impl ReservedPaths {
 
 /// Resolves the symbolic links in the part of a path that exists.
 fn resolve(path: &Path) -> PathBuf {
-    let resolved = path.ancestors().find_map(|existing| {
-        let missing = path.strip_prefix(existing).ok()?;
-        Some(existing.canonicalize().ok()?.components().chain(missing.components()).collect())
-    });
-    resolved.unwrap_or_else(|| path.to_owned())
+    for existing in path.ancestors() {
+        if let Ok(missing) = path.strip_prefix(existing)
+            && let Ok(resolved) = existing.canonicalize()
+        {
+            return resolved.components().chain(missing.components()).collect();
+        }
+    }
+
+    path.to_owned()
 }

@@ -13,16 +13,26 @@ const CREDENTIALS_ENV: &str = "CREDENTIALS_DIRECTORY";
 const FILE_KEY: &str = "auto_unseal_key_file";
 const COMMAND_KEY: &str = "auto_unseal_command";
 
-/// Returns the validated root key file and command, of which at most one is set.
-pub(super) fn source(
+/// The settings for automatic unsealing, of which at most one is set.
+pub(super) struct AutoUnseal {
+    pub(super) key_file: Option<PathBuf>,
+    pub(super) command: Vec<String>,
+}
+
+/// Returns the validated root key file and command.
+pub(super) fn validate_source(
     file: Option<PathBuf>,
     command: Option<Vec<String>>,
     data_dir: &Path,
-) -> Result<(Option<PathBuf>, Vec<String>), ConfigError> {
+) -> Result<AutoUnseal, ConfigError> {
     match (file, command) {
-        (None, None) => Ok((None, Vec::new())),
-        (Some(file), None) => Ok((Some(expand(file)), Vec::new())),
-        (None, Some(command)) => check_command(&command, data_dir).map(|()| (None, command)),
+        (file, None) => {
+            Ok(AutoUnseal { key_file: file.map(expand_credentials_dir), command: Vec::new() })
+        }
+        (None, Some(command)) => {
+            check_command(&command, data_dir)?;
+            Ok(AutoUnseal { key_file: None, command })
+        }
         (Some(_), Some(_)) => Err(invalid_setting(
             COMMAND_KEY,
             format!("can't be combined with {FILE_KEY}: remove one of them"),
@@ -30,11 +40,17 @@ pub(super) fn source(
     }
 }
 
-/// Expands a leading `$CREDENTIALS_DIRECTORY`. The variable is set only for the service. Without it
-/// the path is left unchanged, because other commands need the remaining settings.
-fn expand(path: PathBuf) -> PathBuf {
-    let expanded = credential_name(&path).zip(credentials_dir()).map(|(name, dir)| dir.join(name));
-    expanded.unwrap_or(path)
+/// Expands a leading `$CREDENTIALS_DIRECTORY`. The variable is set only for the service. If it is
+/// not set, the path is left unchanged rather than rejected, because other commands must still be
+/// able to load the remaining settings.
+fn expand_credentials_dir(path: PathBuf) -> PathBuf {
+    if let Some(name) = credential_name(&path)
+        && let Some(dir) = credentials_dir()
+    {
+        return dir.join(name);
+    }
+
+    path
 }
 
 fn credentials_dir() -> Option<PathBuf> {
@@ -64,7 +80,7 @@ fn check_command(words: &[String], data_dir: &Path) -> Result<(), ConfigError> {
     }
 }
 
-pub(super) fn copy_check(value: Option<String>) -> Result<Option<String>, ConfigError> {
+pub(super) fn validate_copy_check(value: Option<String>) -> Result<Option<String>, ConfigError> {
     match value {
         Some(digits) if hex::decode_to_slice(&digits, &mut [0; 32]).is_err() => {
             Err(invalid_setting(
@@ -80,12 +96,17 @@ impl Config {
     /// Checks the root key file's mode, location and format, so that an unusable key is rejected
     /// now rather than on first use.
     pub(crate) fn check_key_file(&self) -> Result<(), ConfigError> {
-        let path = self.auto_unseal_key_file.as_deref();
-        let Some(path) = path.filter(|path| credential_name(path).is_none()) else { return Ok(()) };
+        let Some(path) = self.auto_unseal_key_file.as_deref() else { return Ok(()) };
+
+        // An unexpanded credential path means that this process runs outside the service and cannot
+        // read the file.
+        if credential_name(path).is_some() {
+            return Ok(());
+        }
 
         RootKey::load(path, &self.data_dir)
-            .map(drop)
-            .map_err(|error| invalid_setting(FILE_KEY, error.to_string()))
+            .map_err(|error| invalid_setting(FILE_KEY, error.to_string()))?;
+        Ok(())
     }
 
     /// Returns the name of the systemd credential that holds the root key, if this process runs

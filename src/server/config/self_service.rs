@@ -16,8 +16,9 @@ pub(super) fn account_claims(
     reader: SettingsReader<'_>,
 ) -> Result<BTreeMap<String, String>, ConfigError> {
     for group in reader.settings.list("self_service.without") {
-        let parsed = group.parse::<GroupName>();
-        parsed.map_err(|error| invalid_setting("self_service.without", error.problem))?;
+        group
+            .parse::<GroupName>()
+            .map_err(|error| invalid_setting("self_service.without", error.problem))?;
     }
 
     let key = "self_service.claims";

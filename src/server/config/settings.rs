@@ -18,12 +18,14 @@ use super::reserved::ReservedPaths;
 use crate::mailer::Mailer;
 use crate::webhook::Webhook;
 
-/// A value that is valid for every secret. It replaces the secrets that a change leaves alone,
-/// which were validated when they were set, so that a sealed server can validate a change too.
+/// A value that is valid for every secret. During validation it stands in for the secrets that a
+/// change does not set, so that a sealed server, which cannot decrypt them, can validate the change
+/// too. The real secrets were validated when they were set.
 const PLACEHOLDER_SECRET: &str = "whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
-/// Checks that a server could apply the `groups` of `new`, in which `secrets` are new. The other
-/// groups are not checked, so that a mistake in one never prevents the repair of another.
+/// Checks that a server could apply the `groups` of the settings `new`. `secrets` holds the secrets
+/// that the change sets. The other groups are not checked, so that a mistake in one group never
+/// prevents the repair of another.
 pub fn check_change(
     new: &Settings,
     groups: &BTreeSet<SettingGroup>,
@@ -32,8 +34,9 @@ pub fn check_change(
 ) -> Result<(), FieldError> {
     for setting in new.entries().filter(|setting| setting.definition().kind == SettingKind::Secret)
     {
-        let placeholder = || Zeroizing::new(PLACEHOLDER_SECRET.to_owned());
-        secrets.entry(setting.definition().name).or_insert_with(placeholder);
+        secrets
+            .entry(setting.definition().name)
+            .or_insert_with(|| Zeroizing::new(PLACEHOLDER_SECRET.to_owned()));
     }
 
     let reader = SettingsReader { settings: new, secrets: &secrets };
@@ -63,26 +66,39 @@ fn check_group(
 ) -> Result<(), ConfigError> {
     match group {
         // `SettingEdit::new` has checked these values.
-        SettingGroup::Device | SettingGroup::Retention | SettingGroup::User => Ok(()),
-        // The caller checks this group, because its errors are already those of a field.
-        SettingGroup::NetworkUnlock => Ok(()),
-        SettingGroup::RecordsFile => RecordsFile::read(reader, reserved).map(drop),
-        SettingGroup::Syslog => SyslogConfig::read(reader).map(drop),
+        SettingGroup::Device | SettingGroup::Retention | SettingGroup::User => {}
+        // `check_change` checks this group itself, because that check returns a `FieldError` rather
+        // than a `ConfigError`.
+        SettingGroup::NetworkUnlock => {}
+        SettingGroup::RecordsFile => {
+            RecordsFile::read(reader, reserved)?;
+        }
+        SettingGroup::Syslog => {
+            SyslogConfig::read(reader)?;
+        }
         SettingGroup::Webhook => {
-            WebhookConfig::read(reader)?.as_ref().map(Webhook::new).transpose().map(drop)
+            if let Some(config) = WebhookConfig::read(reader)? {
+                Webhook::new(&config)?;
+            }
         }
         SettingGroup::Mail => {
-            MailConfig::read(reader)?.as_ref().map(Mailer::new).transpose().map(drop)
+            if let Some(config) = MailConfig::read(reader)? {
+                Mailer::new(&config)?;
+            }
         }
-        SettingGroup::Backup => BackupConfig::read(reader, reserved).map(drop),
+        SettingGroup::Backup => {
+            BackupConfig::read(reader, reserved)?;
+        }
         SettingGroup::Login => {
             LoginConfig::check_url(reader)?;
-            LoginConfig::read(reader).map(drop)
+            LoginConfig::read(reader)?;
         }
         SettingGroup::Portal => {
             LoginConfig::check_url(reader)?;
             PortalConfig::read(reader)?;
-            PortalCertificate::chain(reader).map(drop)
+            PortalCertificate::read_chain(reader)?;
         }
     }
+
+    Ok(())
 }

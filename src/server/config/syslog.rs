@@ -28,8 +28,12 @@ impl FromStr for SyslogTarget {
             _ => return Err("must be tls://host:port or tcp://host:port"),
         };
 
-        let parts = address.rsplit_once(':').filter(|_| is_host_and_port(address));
-        let (host, port) = parts.ok_or("must end in host:port, such as logs.example.org:6514")?;
+        let problem = "must end in host:port, such as logs.example.org:6514";
+        if !is_host_and_port(address) {
+            return Err(problem);
+        }
+
+        let (host, port) = address.rsplit_once(':').ok_or(problem)?;
         let port = port.parse().map_err(|_| "must end in a port")?;
         Ok(Self { tls, host: host.to_owned(), port })
     }

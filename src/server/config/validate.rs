@@ -6,7 +6,9 @@ use std::path::Path;
 
 use holdfast_core::domain::limits::DEFAULT_RECORDS_PER_DEVICE;
 use holdfast_core::domain::{ClusterId, NodeId};
-use holdfast_core::settings::{between, invalid_setting, is_host_and_port, readable, required};
+use holdfast_core::settings::{
+    between, invalid_setting, is_host_and_port, require_readable, required,
+};
 use holdfast_core::telemetry;
 
 use super::reserved::ReservedPaths;
@@ -19,12 +21,12 @@ use super::{
 
 const MIB: u64 = 1024 * 1024;
 
-fn listen(
+fn validate_listen_address(
     key: &'static str,
     value: Option<SocketAddr>,
     default: u16,
 ) -> Result<SocketAddr, ConfigError> {
-    // Port 0 is for tests, which read the actual port from the listener.
+    // Port 0 is accepted because tests use it, and then read the actual port from the listener.
     let address = value.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], default)));
     if address.ip().is_multicast() {
         return Err(invalid_setting(key, "must not be a multicast address"));
@@ -32,14 +34,14 @@ fn listen(
     Ok(address)
 }
 
-fn advertised(
+fn validate_advertised_address(
     key: &'static str,
     value: Option<String>,
     listen: SocketAddr,
 ) -> Result<String, ConfigError> {
     let address = match value {
         Some(address) => address,
-        None if listen.ip().is_unspecified() || listen.port() == 0 => {
+        None if listen.ip().is_unspecified() || has_ephemeral_port(listen) => {
             return Err(invalid_setting(
                 key,
                 "is missing, and the listen address can't be advertised (wildcard address or port \
@@ -56,14 +58,14 @@ fn advertised(
     }
 }
 
-fn unlock_address(address: Option<String>) -> Result<Option<String>, ConfigError> {
+fn validate_unlock_address(address: Option<String>) -> Result<Option<String>, ConfigError> {
     if address.as_deref().is_none_or(is_host_and_port) {
         return Ok(address);
     }
     Err(invalid_setting("network_unlock_address", "must be host:port, such as 192.0.2.1:7406"))
 }
 
-fn public_addresses(addresses: Vec<String>) -> Result<Vec<String>, ConfigError> {
+fn validate_public_addresses(addresses: Vec<String>) -> Result<Vec<String>, ConfigError> {
     match addresses.iter().find(|address| !is_host_and_port(address)) {
         Some(bad) => Err(invalid_setting(
             "public_addresses",
@@ -73,7 +75,7 @@ fn public_addresses(addresses: Vec<String>) -> Result<Vec<String>, ConfigError> 
     }
 }
 
-fn count(
+fn validate_count(
     key: &'static str,
     value: Option<usize>,
     default: u64,
@@ -109,30 +111,39 @@ impl Config {
             return Err(invalid_setting("data_dir", "must not be empty"));
         }
 
-        let client_listen = listen("client_listen", layer.client_listen, 7401)?;
-        let peer_listen = listen("peer_listen", layer.peer_listen, 7402)?;
-        let http_listen = listen("http_listen", layer.http_listen, 7403)?;
+        let client_listen = validate_listen_address("client_listen", layer.client_listen, 7401)?;
+        let peer_listen = validate_listen_address("peer_listen", layer.peer_listen, 7402)?;
+        let http_listen = validate_listen_address("http_listen", layer.http_listen, 7403)?;
         check_distinct(client_listen, peer_listen, http_listen)?;
 
         let mut taken = vec![client_listen, peer_listen, http_listen];
-        let portal_listen = optional_listen("portal_listen", layer.portal_listen, &mut taken)?;
-        let self_service_listen = optional_listen(
+        let portal_listen =
+            claim_optional_listen("portal_listen", layer.portal_listen, &mut taken)?;
+        let self_service_listen = claim_optional_listen(
             "portal_self_service_listen",
             layer.portal_self_service_listen,
             &mut taken,
         )?;
-        let network_unlock_listen =
-            optional_listen("network_unlock_listen", layer.network_unlock_listen, &mut taken)?;
+        let network_unlock_listen = claim_optional_listen(
+            "network_unlock_listen",
+            layer.network_unlock_listen,
+            &mut taken,
+        )?;
 
-        let client_address = advertised("client_address", layer.client_address, client_listen)?;
-        let proxies = proxies(layer.client_proxies, layer.client_proxies_for_users)?;
-        let peer_address = advertised("peer_address", layer.peer_address, peer_listen)?;
+        let client_address =
+            validate_advertised_address("client_address", layer.client_address, client_listen)?;
+        let proxies = validate_proxies(layer.client_proxies, layer.client_proxies_for_users)?;
+        let peer_address =
+            validate_advertised_address("peer_address", layer.peer_address, peer_listen)?;
 
-        let (auto_unseal_key_file, auto_unseal_command) =
-            root_key::source(layer.auto_unseal_key_file, layer.auto_unseal_command, &data_dir)?;
-        let audit = audit(layer.audit, &data_dir)?;
-        let tls = tls(layer.tls)?;
-        let portal = portal(portal_listen, self_service_listen, layer.portal, &tls)?;
+        let auto_unseal = root_key::validate_source(
+            layer.auto_unseal_key_file,
+            layer.auto_unseal_command,
+            &data_dir,
+        )?;
+        let audit = validate_audit(layer.audit, &data_dir)?;
+        let tls = validate_tls(layer.tls)?;
+        let portal = validate_portal(portal_listen, self_service_listen, layer.portal, &tls)?;
 
         Ok(Self {
             node_id: NodeId::new(node_id),
@@ -144,22 +155,24 @@ impl Config {
             portal_listen,
             portal_self_service_listen: self_service_listen,
             network_unlock_listen,
-            network_unlock_address: unlock_address(layer.network_unlock_address)?,
+            network_unlock_address: validate_unlock_address(layer.network_unlock_address)?,
             client_address,
-            public_addresses: public_addresses(layer.public_addresses.unwrap_or_default())?,
+            public_addresses: validate_public_addresses(
+                layer.public_addresses.unwrap_or_default(),
+            )?,
             client_proxies: proxies.all,
             client_proxies_for_users: proxies.for_users,
             peer_address,
-            auto_unseal_key_file,
-            auto_unseal_command,
-            root_key_copy_check: root_key::copy_check(layer.root_key_copy_check)?,
+            auto_unseal_key_file: auto_unseal.key_file,
+            auto_unseal_command: auto_unseal.command,
+            root_key_copy_check: root_key::validate_copy_check(layer.root_key_copy_check)?,
             peer_unseal: layer.peer_unseal.unwrap_or_default(),
             lock_memory: layer.lock_memory.unwrap_or_default(),
             tls,
-            log: log(layer.log)?,
-            raft: raft(layer.raft)?,
-            storage: storage(layer.storage)?,
-            limits: limits(layer.limits)?,
+            log: validate_log(layer.log)?,
+            raft: validate_raft(layer.raft)?,
+            storage: validate_storage(layer.storage)?,
+            limits: validate_limits(layer.limits)?,
             audit,
             portal,
         })
@@ -174,7 +187,7 @@ struct ClientProxies {
 }
 
 /// Validates `client_proxies` and `client_proxies_for_users`, and returns them in canonical form.
-fn proxies(
+fn validate_proxies(
     all: Option<Vec<IpAddr>>,
     for_users: Option<Vec<IpAddr>>,
 ) -> Result<ClientProxies, ConfigError> {
@@ -190,15 +203,21 @@ fn proxies(
     }
 }
 
+/// Returns whether the operating system chooses a free port for this address, in which case it
+/// cannot conflict with another address.
+const fn has_ephemeral_port(address: SocketAddr) -> bool {
+    address.port() == 0
+}
+
 fn check_distinct(
     client: SocketAddr,
     peer: SocketAddr,
     http: SocketAddr,
 ) -> Result<(), ConfigError> {
-    if peer.port() != 0 && peer == client {
+    if !has_ephemeral_port(peer) && peer == client {
         return Err(invalid_setting("peer_listen", "is the same as client_listen"));
     }
-    if http.port() != 0 && (http == client || http == peer) {
+    if !has_ephemeral_port(http) && (http == client || http == peer) {
         return Err(invalid_setting("http_listen", "is the same as client_listen or peer_listen"));
     }
 
@@ -207,15 +226,15 @@ fn check_distinct(
 
 /// Validates an optional listen address, checks that it is not among the addresses in `taken`, and
 /// adds it to them.
-fn optional_listen(
+fn claim_optional_listen(
     key: &'static str,
     address: Option<SocketAddr>,
     taken: &mut Vec<SocketAddr>,
 ) -> Result<Option<SocketAddr>, ConfigError> {
     let Some(address) = address else { return Ok(None) };
 
-    let address = listen(key, Some(address), 0)?;
-    if address.port() != 0 && taken.contains(&address) {
+    let address = validate_listen_address(key, Some(address), 0)?;
+    if !has_ephemeral_port(address) && taken.contains(&address) {
         return Err(invalid_setting(key, "is the same as another port of this server"));
     }
 
@@ -223,24 +242,24 @@ fn optional_listen(
     Ok(Some(address))
 }
 
-fn tls(layer: TlsLayer) -> Result<TlsPaths, ConfigError> {
+fn validate_tls(layer: TlsLayer) -> Result<TlsPaths, ConfigError> {
     Ok(TlsPaths {
-        node_ca: readable("tls.node_ca", layer.node_ca)?,
-        agent_ca: readable("tls.agent_ca", layer.agent_ca)?,
-        operator_ca: readable("tls.operator_ca", layer.operator_ca)?,
-        cert: readable("tls.cert", layer.cert)?,
-        key: readable("tls.key", layer.key)?,
+        node_ca: require_readable("tls.node_ca", layer.node_ca)?,
+        agent_ca: require_readable("tls.agent_ca", layer.agent_ca)?,
+        operator_ca: require_readable("tls.operator_ca", layer.operator_ca)?,
+        cert: require_readable("tls.cert", layer.cert)?,
+        key: require_readable("tls.key", layer.key)?,
     })
 }
 
-fn log(layer: LogLayer) -> Result<LogConfig, ConfigError> {
+fn validate_log(layer: LogLayer) -> Result<LogConfig, ConfigError> {
     let level = layer.level.unwrap_or_else(|| "info".to_owned());
     telemetry::check_filter(&level)
         .map_err(|_| invalid_setting("log.level", "must be a level such as info, or a filter"))?;
     Ok(LogConfig { format: layer.format.unwrap_or_default(), level })
 }
 
-fn raft(layer: RaftLayer) -> Result<RaftConfig, ConfigError> {
+fn validate_raft(layer: RaftLayer) -> Result<RaftConfig, ConfigError> {
     let heartbeat_ms = between("raft.heartbeat_ms", layer.heartbeat_ms, 100, 5..=10_000)?;
     let election_min_ms = between("raft.election_min_ms", layer.election_min_ms, 200, 10..=60_000)?;
     let election_max_ms =
@@ -267,11 +286,11 @@ fn raft(layer: RaftLayer) -> Result<RaftConfig, ConfigError> {
     })
 }
 
-fn storage(layer: StorageLayer) -> Result<StorageConfig, ConfigError> {
-    let bytes =
+fn validate_storage(layer: StorageLayer) -> Result<StorageConfig, ConfigError> {
+    let validate_size =
         |key, value, default, least| between(key, value, default, least..=1024 * 1024 * MIB);
     Ok(StorageConfig {
-        wal_segment_bytes: bytes(
+        wal_segment_bytes: validate_size(
             "storage.wal_segment_bytes",
             layer.wal_segment_bytes,
             64 * MIB,
@@ -283,21 +302,26 @@ fn storage(layer: StorageLayer) -> Result<StorageConfig, ConfigError> {
             10_000,
             1..=100_000_000,
         )?,
-        wal_cache_bytes: bytes("storage.wal_cache_bytes", layer.wal_cache_bytes, 16 * MIB, MIB)?,
-        overlay_bytes: bytes("storage.overlay_bytes", layer.overlay_bytes, 64 * MIB, MIB)?,
+        wal_cache_bytes: validate_size(
+            "storage.wal_cache_bytes",
+            layer.wal_cache_bytes,
+            16 * MIB,
+            MIB,
+        )?,
+        overlay_bytes: validate_size("storage.overlay_bytes", layer.overlay_bytes, 64 * MIB, MIB)?,
         overlay_age_ms: between(
             "storage.overlay_age_ms",
             layer.overlay_age_ms,
             5000,
             10..=600_000,
         )?,
-        state_store_cache_bytes: bytes(
+        state_store_cache_bytes: validate_size(
             "storage.state_store_cache_bytes",
             layer.state_store_cache_bytes,
             64 * MIB,
             MIB,
         )?,
-        snapshot_floor_bytes: bytes(
+        snapshot_floor_bytes: validate_size(
             "storage.snapshot_floor_bytes",
             layer.snapshot_floor_bytes,
             256 * MIB,
@@ -306,7 +330,7 @@ fn storage(layer: StorageLayer) -> Result<StorageConfig, ConfigError> {
     })
 }
 
-fn audit(layer: AuditLayer, data_dir: &Path) -> Result<AuditConfig, ConfigError> {
+fn validate_audit(layer: AuditLayer, data_dir: &Path) -> Result<AuditConfig, ConfigError> {
     let reserved = ReservedPaths::data_dir(data_dir);
     if let Some(path) = &layer.checkpoint_file {
         reserved.check_name("audit.checkpoint_file", path)?;
@@ -314,7 +338,10 @@ fn audit(layer: AuditLayer, data_dir: &Path) -> Result<AuditConfig, ConfigError>
 
     let key = "audit.syslog_spool";
     let syslog_spool = match layer.syslog_spool {
-        Some(dir) => reserved.check_name(key, &dir).map(|()| dir)?,
+        Some(dir) => {
+            reserved.check_name(key, &dir)?;
+            dir
+        }
         None => std::path::absolute(data_dir.with_file_name("syslog"))
             .map_err(|error| invalid_setting(key, error.to_string()))?,
     };
@@ -332,7 +359,7 @@ fn audit(layer: AuditLayer, data_dir: &Path) -> Result<AuditConfig, ConfigError>
 }
 
 /// Validates this server's part of the portal. Returns `None` if the portal has no listen address.
-fn portal(
+fn validate_portal(
     listen: Option<SocketAddr>,
     self_service_listen: Option<SocketAddr>,
     layer: PortalLayer,
@@ -346,26 +373,33 @@ fn portal(
 
     let (cert, key) = match (layer.cert, layer.key) {
         (None, None) => (tls.cert.clone(), tls.key.clone()),
-        (cert, key) => (readable("portal.cert", cert)?, readable("portal.key", key)?),
+        (cert, key) => {
+            (require_readable("portal.cert", cert)?, require_readable("portal.key", key)?)
+        }
     };
     Ok(Some(PortalHostConfig { cert, key, proxies: layer.proxies.unwrap_or_default() }))
 }
 
-fn limits(layer: LimitsLayer) -> Result<LimitsConfig, ConfigError> {
+fn validate_limits(layer: LimitsLayer) -> Result<LimitsConfig, ConfigError> {
     Ok(LimitsConfig {
-        max_connections: count(
+        max_connections: validate_count(
             "limits.max_connections",
             layer.max_connections,
             4096,
             1..=1_000_000,
         )?,
-        max_connections_per_address: count(
+        max_connections_per_address: validate_count(
             "limits.max_connections_per_address",
             layer.max_connections_per_address,
             1024,
             1..=1_000_000,
         )?,
-        max_requests: count("limits.max_requests", layer.max_requests, 1024, 1..=1_000_000)?,
+        max_requests: validate_count(
+            "limits.max_requests",
+            layer.max_requests,
+            1024,
+            1..=1_000_000,
+        )?,
         records_per_device: between(
             "limits.records_per_device",
             layer.records_per_device,

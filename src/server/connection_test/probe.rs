@@ -181,7 +181,7 @@ async fn test_provider(
     // The portal alone can do without keys, if the client secret signs its ID tokens.
     if rules.audience.is_some() || client.is_none_or(|client| client.secret.is_none()) {
         steps.push("Signing keys".into());
-        metadata.signer(fetcher).await.map_err(problem)?;
+        metadata.fetch_signer(fetcher).await.map_err(problem)?;
     }
 
     let Some(client) = client else {

@@ -29,34 +29,36 @@ pub(crate) async fn watch_configuration(sources: ConfigSources, active: Config, 
 
         let sources = sources.clone();
         let key_file = active.auto_unseal_key_file.clone();
-        // The reload already reports broken certificate files.
+        // Skip the certificate files if the certificate reload already reports them as broken.
         let with_certificates = !faults.is_failing(FaultKind::CertificateFiles);
-        let load = move || check_files(sources, key_file.as_deref(), with_certificates);
-        let loaded = thread.run(READ_TIMEOUT, load).await;
-
-        let checked = loaded.and_then(|next| check_ports(&next, &active));
-        faults.record(FaultKind::ConfigurationFile, &checked);
+        let result = thread
+            .run(READ_TIMEOUT, move || check_files(sources, key_file.as_deref(), with_certificates))
+            .await
+            .and_then(|next| check_ports(&next, &active));
+        faults.report_or_clear(FaultKind::ConfigurationFile, &result);
     }
 }
 
-/// Repeats the checks of a start, except that of `active_key_file`, which has its own fault.
-/// Returns the configuration of the next start.
+/// Repeats the checks that the server runs at startup, and returns the configuration of the next
+/// start. `active_key_file` is not checked, because its failure is reported as a separate fault.
 fn check_files(
     sources: ConfigSources,
     active_key_file: Option<&Path>,
     with_certificates: bool,
 ) -> io::Result<Config> {
-    // A parser's error can quote the file, which the readers of the status may not read.
-    let invalid = |_: ConfigError| {
+    // Hide the parser's error, because it can quote the file, and users who may read the status are
+    // not necessarily allowed to read the file.
+    let redact_error = |_: ConfigError| {
         io::Error::other("`holdfast server check-config --config FILE` shows the error")
     };
-    let config = sources.load_without_key_file().map_err(invalid)?;
+    let config = sources.load_without_key_file().map_err(redact_error)?;
 
-    // systemd provides a new credential only at the next start.
+    // Check a new key file only if it is a plain file. A new systemd credential cannot be checked,
+    // because systemd provides it only at the next start.
     if config.root_key_source() == RootKeySource::File
         && config.auto_unseal_key_file.as_deref() != active_key_file
     {
-        config.check_key_file().map_err(invalid)?;
+        config.check_key_file().map_err(redact_error)?;
     }
     if with_certificates {
         Credentials::load(&config).map_err(|error| io::Error::other(with_causes(&error)))?;
@@ -73,6 +75,7 @@ fn check_ports(next: &Config, active: &Config) -> io::Result<()> {
     for address in next.required_addresses() {
         let Err(error) = net::listen(address) else { continue };
 
+        // A port that this server itself holds is in use now, but will be free at the next start.
         let is_own_port = active.required_addresses().any(|bound| bound.port() == address.port());
         if !is_own_port || error.kind() != io::ErrorKind::AddrInUse {
             return Err(io::Error::other(format!("can't listen on {address}: {error}")));

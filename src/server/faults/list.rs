@@ -19,24 +19,32 @@ pub(super) struct Entry {
 
 impl Entry {
     /// Adds a detail, unless it is empty.
-    pub(super) fn detail(&mut self, from: Option<u64>, text: &str) {
+    pub(super) fn add_detail(&mut self, from: Option<u64>, text: &str) {
         if !text.is_empty() {
             self.details.entry(text.to_owned()).or_default().extend(from);
         }
     }
 
     fn detail_lines(&self, addresses: &BTreeMap<u64, String>) -> Vec<String> {
-        let named = |id: &u64| {
-            let address = addresses.get(id).map_or("", String::as_str);
-            format!("server {}", server(*id, address))
-        };
+        let mut lines = Vec::new();
+        for (text, sources) in &self.details {
+            if sources.is_empty() {
+                lines.push(text.clone());
+            } else {
+                let servers: Vec<_> =
+                    sources.iter().map(|id| server_label(*id, addresses)).collect();
+                lines.push(format!("{}: {text}", servers.join(", ")));
+            }
+        }
 
-        let lines = self.details.iter().map(|(text, from)| {
-            let from: Vec<_> = from.iter().map(named).collect();
-            if from.is_empty() { text.clone() } else { format!("{}: {text}", from.join(", ")) }
-        });
-        lines.collect()
+        lines
     }
+}
+
+/// Returns the words that name a server in a detail line.
+fn server_label(id: u64, addresses: &BTreeMap<u64, String>) -> String {
+    let address = addresses.get(&id).map_or("", String::as_str);
+    format!("server {}", server(id, address))
 }
 
 /// The faults of the cluster, as one server sees them.
@@ -56,17 +64,20 @@ impl FaultList {
     /// Adds a fault that concerns `node`, unless its kind concerns the whole cluster.
     pub(super) fn add(&mut self, kind: FaultKind, node: u64) -> &mut Entry {
         let entry = self.entries.entry(kind).or_default();
-        entry.nodes.extend((kind.definition().scope == Scope::Server).then_some(node));
+        if kind.definition().scope == Scope::Server {
+            entry.nodes.insert(node);
+        }
         entry
     }
 
     /// Adds a fault of the whole cluster.
     pub(super) fn add_for_cluster(&mut self, kind: FaultKind, detail: &str) {
-        self.entries.entry(kind).or_default().detail(None, detail);
+        self.entries.entry(kind).or_default().add_detail(None, detail);
     }
 
-    /// Removes the faults of the whole cluster if this server is isolated. Its state is then
-    /// outdated: a backup seems overdue, for example, although the others have written it.
+    /// Removes the faults of the whole cluster if this server is isolated, because its state is
+    /// then outdated. For example, a backup may seem overdue although the other servers have
+    /// written it.
     pub(super) fn restrict_if_isolated(&mut self) {
         use FaultKind::{CaDue, DiskCopiesWaiting, FormerMemberServing, NoQuorum};
 
@@ -88,12 +99,14 @@ impl FaultList {
 
     /// Returns whether a fault keeps `node` from taking over from another server.
     pub(super) fn is_impaired(&self, node: u64) -> bool {
-        let mut kinds = self.entries.keys();
-        kinds.any(|kind| kind.definition().stop == StopEffect::Impairs && self.has(*kind, node))
+        self.entries
+            .keys()
+            .any(|kind| kind.definition().stop == StopEffect::Impairs && self.has(*kind, node))
     }
 
     fn forbids_stop(&self, kind: FaultKind) -> bool {
-        // A learner that reaches no majority has no evidence about the voters.
+        // `NoQuorum` always counts, even if only a learner reports it: a learner that reaches no
+        // majority cannot tell whether the voters are healthy.
         let concerns_voter = kind == FaultKind::NoQuorum
             || self.voters.is_empty()
             || self.voters.iter().any(|node| self.has(kind, *node));
@@ -101,6 +114,8 @@ impl FaultList {
 
         match kind.definition().stop {
             StopEffect::Allows => false,
+
+            // Stopping one more server must leave a majority of the voters serving.
             StopEffect::Impairs => concerns_voter && serving <= self.voters.len() / 2 + 1,
             StopEffect::Forbids => concerns_voter,
         }
@@ -111,34 +126,40 @@ impl FaultList {
         !self.entries.keys().any(|kind| self.forbids_stop(*kind))
     }
 
-    /// Returns whether `node` sends the mail about faults. The leader does, and so does each voter
-    /// whose predecessors cannot. Without any leader, every server does.
+    /// Returns whether `node` sends the mail about faults. The leader always sends it. Another
+    /// server sends it too if the leader and all voters with a lower id cannot send mail. If the
+    /// cluster has no leader, every server sends it.
     pub(super) fn is_sender(&self, node: u64, leader: Option<u64>) -> bool {
         let Some(leader) = leader else { return !self.has_leader };
 
+        if leader == node {
+            return true;
+        }
+
         let has_no_mail = |id: u64| self.has(FaultKind::MailServer, id);
-        let cannot_send = |id: &u64| has_no_mail(*id) || self.silent.contains(id);
-        leader == node || has_no_mail(leader) && self.voters.range(..node).all(cannot_send)
+        has_no_mail(leader)
+            && self.voters.range(..node).all(|id| has_no_mail(*id) || self.silent.contains(id))
     }
 
     /// Encodes the list for the API, with the most urgent fault first.
     pub(crate) fn encode(&self) -> Vec<v1::ClusterFault> {
-        let encode = |(kind, entry): (&FaultKind, &Entry)| {
-            let definition = kind.definition();
-            let node_ids = Vec::from_iter(entry.nodes.clone());
-            v1::ClusterFault {
-                kind: kind.to_string(),
-                severity: mirror!(definition.severity, Severity => v1::FaultSeverity).into(),
-                summary: kind.summary(&node_ids, &self.addresses),
-                remedy: definition.remedy.to_owned(),
-                command: definition.command.to_owned(),
-                node_ids,
-                details: entry.detail_lines(&self.addresses),
-                duration_ms: u64::try_from(entry.duration.as_millis()).unwrap_or(u64::MAX),
-                forbids_stop: self.forbids_stop(*kind),
-            }
-        };
+        self.entries.iter().map(|(kind, entry)| self.encode_entry(*kind, entry)).collect()
+    }
 
-        self.entries.iter().map(encode).collect()
+    /// Encodes all occurrences of one kind of fault.
+    fn encode_entry(&self, kind: FaultKind, entry: &Entry) -> v1::ClusterFault {
+        let definition = kind.definition();
+        let node_ids: Vec<u64> = entry.nodes.iter().copied().collect();
+        v1::ClusterFault {
+            kind: kind.to_string(),
+            severity: mirror!(definition.severity, Severity => v1::FaultSeverity).into(),
+            summary: kind.summary(&node_ids, &self.addresses),
+            remedy: definition.remedy.to_owned(),
+            command: definition.command.to_owned(),
+            node_ids,
+            details: entry.detail_lines(&self.addresses),
+            duration_ms: u64::try_from(entry.duration.as_millis()).unwrap_or(u64::MAX),
+            forbids_stop: self.forbids_stop(kind),
+        }
     }
 }

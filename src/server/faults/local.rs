@@ -31,7 +31,11 @@ impl RecentEvents {
     /// Returns whether the counter, which is now `total`, has grown by more than `limit` within
     /// `window`.
     pub(super) fn exceed(&mut self, total: u64, limit: usize, window: Duration) -> bool {
-        for _ in (std::mem::replace(&mut self.total, total)..total).take(limit + 1) {
+        let previous_total = std::mem::replace(&mut self.total, total);
+
+        // Keep the times of only the newest `limit + 1` events, newest first. The limit is exceeded
+        // exactly if the oldest of these events is within the window.
+        for _ in (previous_total..total).take(limit + 1) {
             self.times.push_front(Instant::now());
         }
         self.times.truncate(limit + 1);
@@ -55,21 +59,26 @@ impl LocalFaults {
     /// Returns the present faults. The consensus thread calls this, so it reads only memory.
     pub(super) fn current(&self) -> Vec<Fault> {
         let counters = self.context.counters();
-        let blocked = self.retention.blocked();
-        let blocked = Blocked::LABELS.into_iter().find(|(reason, _)| blocked == Some(*reason));
+        let block_reason = self.retention.blocked();
+        let block_label = Blocked::LABELS
+            .into_iter()
+            .find(|(reason, _)| block_reason == Some(*reason))
+            .map(|(_, label)| label.to_owned());
         let refusal = self.context.check_local_disclosure(&self.sealing).err();
 
         let conditions = [
             (FaultKind::AuditChainConflict, self.context.chain_conflict().map(str::to_owned)),
             (FaultKind::SelfTestFailed, counters.self_test_failed().then(String::new)),
             (FaultKind::InvalidKeys, (counters.invalid_keys() > 0).then(String::new)),
-            (FaultKind::AuditRetentionBlocked, blocked.map(|(_, label)| label.to_owned())),
+            (FaultKind::AuditRetentionBlocked, block_label),
             (FaultKind::CannotDisclose, refusal.map(|error| error.to_string())),
         ];
 
-        let present =
-            conditions.into_iter().filter_map(|(kind, detail)| Some(Fault::new(kind, detail?)));
-        present.chain(self.frequent_events()).collect()
+        conditions
+            .into_iter()
+            .filter_map(|(kind, detail)| Some(Fault::new(kind, detail?)))
+            .chain(self.frequent_events())
+            .collect()
     }
 
     fn frequent_events(&self) -> Vec<Fault> {
@@ -103,7 +112,7 @@ impl LocalFaults {
         }
 
         let result = if late.is_empty() { Ok(()) } else { Err(late.join(", ")) };
-        self.context.consensus().faults().record(FaultKind::AuditNotForwarded, &result);
+        self.context.consensus().faults().report_or_clear(FaultKind::AuditNotForwarded, &result);
         Ok(())
     }
 }

@@ -16,32 +16,34 @@ fn id_of(member: &v1::MemberStatus) -> u64 {
 impl FaultList {
     /// Creates the list from the reports that a server has collected.
     pub(super) fn of_members(members: &[v1::MemberStatus], knows_leader: bool) -> Self {
-        let ids = |has: fn(&v1::MemberStatus) -> bool| -> BTreeSet<u64> {
+        let ids_where = |has: fn(&v1::MemberStatus) -> bool| -> BTreeSet<u64> {
             members.iter().filter(|member| has(member)).map(id_of).collect()
         };
-        let voters = ids(|member| member.voter);
-        let reachable = ids(|member| member.reachable);
+        let voters = ids_where(|member| member.voter);
+        let reachable = ids_where(|member| member.reachable);
         let voter_count = voters.len();
-        let answering = voters.intersection(&reachable).count();
+        let answering_voters = voters.intersection(&reachable).count();
 
         let reaches_leader =
             knows_leader || members.iter().any(|member| member.role() == v1::MemberRole::Leader);
-        // Only this server's link to the leader may have failed.
-        let follows = |member: &v1::MemberStatus| {
-            member.role() == v1::MemberRole::Follower && !member.lagging
-        };
-        let has_leader = reaches_leader || members.iter().any(follows);
+        // A follower that is up to date shows that a leader exists, even if this server's own link
+        // to the leader has failed.
+        let has_current_follower = members
+            .iter()
+            .any(|member| member.role() == v1::MemberRole::Follower && !member.lagging);
+        let has_leader = reaches_leader || has_current_follower;
 
-        let silent = ids(|member| !member.reachable);
+        let silent = ids_where(|member| !member.reachable);
         let addresses = server_addresses(members);
         let mut list = Self { voters, addresses, silent, has_leader, ..Self::default() };
         for member in members {
             list.add_member(member, &reachable);
         }
 
-        if answering <= voter_count / 2 {
-            // A minority cannot tell whether the others have failed, or serve without it. The
-            // errors of its calls therefore become the details of its own fault.
+        if answering_voters <= voter_count / 2 {
+            // This server is in a minority, so it cannot tell whether the other servers have failed
+            // or are serving without it. Report the reachable servers as lacking a quorum instead,
+            // and keep the errors of the failed calls as the details.
             let mut entry = list.entries.remove(&FaultKind::ServerUnreachable).unwrap_or_default();
             entry.nodes = reachable;
             list.entries.insert(FaultKind::NoQuorum, entry);
@@ -55,7 +57,8 @@ impl FaultList {
             list.add_for_cluster(FaultKind::NoRedundancy, &detail);
         }
 
-        // A server does not unseal without a leader.
+        // A server cannot unseal without a leader, so sealed servers are a separate fault only if
+        // there is a leader.
         if reaches_leader && !members.iter().any(|member| member.unsealed) {
             list.add_for_cluster(FaultKind::AllSealed, "");
         }
@@ -70,7 +73,7 @@ impl FaultList {
                 let id = id_of(member);
                 let newest = member.newest_state_version;
                 let detail = format!("the program supports state versions up to {newest}");
-                self.add(FaultKind::UpgradeUnfinished, id).detail(Some(id), &detail);
+                self.add(FaultKind::UpgradeUnfinished, id).add_detail(Some(id), &detail);
             }
         }
     }
@@ -78,7 +81,7 @@ impl FaultList {
     fn add_member(&mut self, member: &v1::MemberStatus, reachable: &BTreeSet<u64>) {
         let id = id_of(member);
         if !member.reachable {
-            return self.add(FaultKind::ServerUnreachable, id).detail(Some(id), &member.error);
+            return self.add(FaultKind::ServerUnreachable, id).add_detail(Some(id), &member.error);
         }
 
         for (kind, is_present, detail) in [
@@ -95,13 +98,15 @@ impl FaultList {
             ),
         ] {
             if is_present {
-                self.add(kind, id).detail(Some(id), detail);
+                self.add(kind, id).add_detail(Some(id), detail);
             }
         }
 
         for fault in &member.faults {
             let kind = FaultKind::from_name(&fault.kind);
-            let subject = if fault.peer_id == 0 { id } else { fault.peer_id };
+            let concerns_peer = fault.peer_id != 0;
+            let subject = if concerns_peer { fault.peer_id } else { id };
+            // Omit a fault that is only a consequence of another one, or that does not matter for a learner.
             let is_omitted = match kind {
                 FaultKind::CannotDisclose => self.is_impaired(id),
                 FaultKind::CatchingUp => !self.has_leader,
@@ -111,7 +116,7 @@ impl FaultList {
 
             if !is_omitted {
                 let entry = self.add(kind, subject);
-                entry.detail(Some(id), &fault.detail);
+                entry.add_detail(Some(id), &fault.detail);
                 entry.duration = entry.duration.max(Duration::from_millis(fault.duration_ms));
             }
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use holdfast_auth::Authorities;
 use holdfast_client::with_causes;
 use holdfast_core::domain::NodeId;
-use holdfast_core::faults::FaultKind;
+use holdfast_core::faults::{Announcement, FaultKind};
 use holdfast_replication::raft::{ClusterView, RaftError, encode_member};
 use holdfast_service::{Context, ServiceError};
 use tokio::sync::{Notify, watch};
@@ -53,7 +53,8 @@ pub(crate) struct Monitor {
     trusted: Arc<Authorities>,
     /// The starts and the ends that are due; `None` if another server sends the mail.
     due: watch::Sender<Option<DueMails>>,
-    /// Starts a check early, so that the other servers learn of a mail before this one can fail.
+    /// Notified after a mail was sent. It starts the next check early, so that the other servers
+    /// learn of the mail soon, in case this server fails.
     mailed: Notify,
 }
 
@@ -64,8 +65,9 @@ impl Monitor {
 
         // A strong reference would form a cycle, and the node would never release its directory.
         let weak = Arc::downgrade(&local);
-        let source = move || weak.upgrade().map(|local| local.current()).unwrap_or_default();
-        local.context.consensus().set_fault_source(Box::new(source));
+        local.context.consensus().set_fault_source(Box::new(move || {
+            weak.upgrade().map(|local| local.current()).unwrap_or_default()
+        }));
 
         Self { local, trusted, due: watch::Sender::new(None), mailed: Notify::new() }
     }
@@ -78,8 +80,10 @@ impl Monitor {
     async fn check_periodically(&self) {
         tokio::time::sleep(FIRST_CHECK_DELAY).await;
         loop {
-            self.report(self.check().await);
-            // The timeout is the usual way to continue.
+            let result = self.check().await;
+            self.report_error(result);
+            // Wait for the interval or for a sent mail, whichever comes first. A timeout is the
+            // normal case, so the result is ignored.
             drop(tokio::time::timeout(CHECK_INTERVAL, self.mailed.notified()).await);
         }
     }
@@ -87,10 +91,15 @@ impl Monitor {
     async fn check(&self) -> Result<(), ServiceError> {
         let LocalFaults { context, running, .. } = &*self.local;
 
-        // The connections run on the node's own thread, from which the calls wake no other one.
+        // Run the check on the node's own runtime, where the peer connections run, so that the
+        // calls do not have to wake another thread.
         let node = context.consensus().clone();
-        let view = context.consensus().runtime().spawn(async move { node.check_cluster().await });
-        let view = view.await.map_err(|error| RaftError::Stopped(error.to_string()))?;
+        let view = context
+            .consensus()
+            .runtime()
+            .spawn(async move { node.check_cluster().await })
+            .await
+            .map_err(|error| RaftError::Stopped(error.to_string()))?;
 
         learn_operators(context, &view.members);
         context.forget_former_operators()?;
@@ -100,7 +109,8 @@ impl Monitor {
         let open = context.consensus().announcements().open();
         let due = running.fault_history.lock().observe(&list, &open);
 
-        // A server that the members reject is no longer part of the cluster.
+        // A server that the members reject is no longer part of the cluster, so it must not send
+        // mail.
         let is_rejected = view.leader.is_none() && view.rejection_reason.is_some();
         let is_sender = list.is_sender(context.node().get(), view.leader.map(NodeId::get));
         self.due.send_replace((is_sender && !is_rejected).then_some(due));
@@ -112,7 +122,8 @@ impl Monitor {
         let mut checks = self.due.subscribe();
         while checks.changed().await.is_ok() {
             let due = checks.borrow_and_update().clone();
-            self.report(self.send_due(&mut outbox, due).await);
+            let result = self.send_due(&mut outbox, due).await;
+            self.report_error(result);
         }
     }
 
@@ -132,18 +143,22 @@ impl Monitor {
         let announcements = context.consensus().announcements();
         let mails = due.map(|due| [(due.starts, true), (due.ends, false)]);
         for (mut faults, is_start) in mails.into_iter().flatten() {
-            // The check may have ended while the previous mail was being sent.
+            // `due` may be outdated, because the check may have run while the previous mail was
+            // being sent. Mail a start only if the fault is not open yet, and an end only if it is
+            // still open.
             let open = announcements.open();
             faults.retain(|key, _| open.contains(key) != is_start);
 
             let mut by_kind = BTreeMap::<FaultKind, Vec<u64>>::new();
-            for ((kind, _), nodes) in &faults {
-                by_kind.entry(*kind).or_default().extend(nodes);
+            for (key, nodes) in &faults {
+                by_kind.entry(key.kind).or_default().extend(nodes);
             }
 
             let Some(mail) = FaultMail::compose(context, &by_kind, is_start)? else { continue };
             if outbox.send(&mailer, &mail).await {
-                faults.keys().for_each(|key| announcements.record(*key, is_start));
+                for key in faults.keys() {
+                    announcements.record_mail(*key, is_start);
+                }
                 self.mailed.notify_one();
             }
         }
@@ -155,26 +170,33 @@ impl Monitor {
     /// Loads and stores the record of the mails, so that it outlasts a restart of all servers.
     async fn keep_announcements(&self) {
         let node = self.local.context.consensus();
-        let read: io::Result<Vec<(String, u64, u64)>> = match node.read_file(FILE).await {
+        let file_content: io::Result<Vec<Announcement>> = match node.read_file(FILE).await {
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::from),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+            Err(error) => Err(error),
         };
-        let mut stored = read.inspect_err(log_file_error).unwrap_or_default();
-        node.announcements().merge(stored.clone());
+        let mut stored_mails = file_content.inspect_err(log_file_error).unwrap_or_default();
+        node.announcements().merge(stored_mails.clone());
 
         let mut checks = self.due.subscribe();
         while checks.changed().await.is_ok() {
-            let current = node.announcements().export();
-            if current != stored {
-                let write = async { node.write_file(FILE, serde_json::to_vec(&current)?).await };
-                if write.await.inspect_err(log_file_error).is_ok() {
-                    stored = current;
-                }
+            let current_mails = node.announcements().export();
+            if current_mails == stored_mails {
+                continue;
+            }
+
+            let write_result = match serde_json::to_vec(&current_mails) {
+                Ok(bytes) => node.write_file(FILE, bytes).await,
+                Err(error) => Err(error.into()),
+            };
+            match write_result {
+                Ok(()) => stored_mails = current_mails,
+                Err(error) => log_file_error(&error),
             }
         }
     }
 
-    fn report(&self, result: Result<(), ServiceError>) {
+    fn report_error(&self, result: Result<(), ServiceError>) {
         match result {
             Ok(()) => {}
             Err(ServiceError::Store(fault)) => self.local.context.report_fault(&fault),

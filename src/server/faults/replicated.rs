@@ -26,16 +26,19 @@ const MAX_TOKEN_WINDOW_MS: u64 = 30 * DAY_MS;
 
 /// Returns true if a token is in use, and is near or past its expiry or its last enrolment.
 ///
-/// Devices with a refused token never appear in any list, so the token stays due for a while after
-/// its expiry, unless it is revoked.
+/// A device whose token is refused never appears in any list, so the failure could go unnoticed.
+/// The token therefore stays due for a while after its expiry, unless it is revoked.
 pub(super) fn is_token_due(token: &Token, now: Timestamp) -> bool {
     let expiry_ms = token.expires_at.as_millis();
     let lifetime_ms = expiry_ms.saturating_sub(token.issued_at.as_millis());
 
-    // A token for one device or for one day is meant to end, and is not part of an image.
+    // Ignore a token for a single device or a single day. It is meant to run out, and is not built
+    // into an installation image.
     let is_in_use =
         !token.revoked && token.used > 0 && token.binding.count > 1 && lifetime_ms > DAY_MS;
 
+    // A token is due in the last quarter of its lifetime, or when at most a tenth of its enrolments
+    // is left.
     let window_ms = (lifetime_ms / 4).min(MAX_TOKEN_WINDOW_MS);
     let is_expiring = expiry_ms.saturating_sub(now.as_millis()) <= window_ms;
     let is_long_expired = now.as_millis().saturating_sub(expiry_ms) > window_ms;
@@ -63,9 +66,12 @@ impl FaultList {
         let meta = context.state_meta()?;
         let oldest =
             query::audit_records(store, 1, u64::MAX, 1)?.pop().map_or(now, |record| record.time);
-        let rehearsal_due_ms = match meta.rehearsed_at.as_millis() {
-            0 => oldest.as_millis().saturating_add(FIRST_REHEARSAL_DELAY_MS),
-            last => last.saturating_add(REHEARSAL_INTERVAL_MS),
+        let rehearsed_ms = meta.rehearsed_at.as_millis();
+        let was_never_rehearsed = rehearsed_ms == 0;
+        let rehearsal_due_ms = if was_never_rehearsed {
+            oldest.as_millis().saturating_add(FIRST_REHEARSAL_DELAY_MS)
+        } else {
+            rehearsed_ms.saturating_add(REHEARSAL_INTERVAL_MS)
         };
         if rehearsal_due_ms < now.as_millis() {
             self.add_for_cluster(FaultKind::RehearsalOverdue, "");
@@ -166,8 +172,9 @@ impl FaultList {
         let certificates =
             LongLivedCertificates::load(context, trusted)?.status(members, context.now());
         for due in certificates.iter().filter(|certificate| certificate.renewal_due) {
+            let has_no_validity = due.not_after_ms == 0;
             let kind = match due.kind() {
-                CertificateKind::EscrowSigner if due.not_after_ms == 0 => {
+                CertificateKind::EscrowSigner if has_no_validity => {
                     self.add_for_cluster(FaultKind::EscrowSignerRefused, "");
                     continue;
                 }
@@ -179,10 +186,11 @@ impl FaultList {
             };
 
             let detail = format!("{} is valid until {}", due.name, time(due.not_after_ms));
-            self.add(kind, due.node_id).detail(None, &detail);
+            self.add(kind, due.node_id).add_detail(None, &detail);
         }
 
-        // The users are not named, because not every reader of the list may list them.
+        // The fault does not name the users, because not everyone who may read the faults is
+        // allowed to list users.
         if !context.due_operators()?.is_empty() {
             self.add_for_cluster(FaultKind::UserCertificateDue, "");
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use holdfast_auth::Operation;
 use holdfast_core::domain::{DAY_MS, Role};
 use holdfast_core::faults::FaultKind::{self, *};
-use holdfast_core::faults::{Announcements, FaultKey, Severity, StopEffect};
+use holdfast_core::faults::{Announcement, Announcements, FaultKey, Severity, StopEffect};
 use holdfast_core::testing::reference::assert_current;
 use holdfast_proto::v1::{self, MemberStatus};
 use holdfast_service::testing::{Bench, alice, caller, request};
@@ -172,7 +172,7 @@ impl Sender {
         for second in (0..seconds).step_by(10) {
             let due = self.history.observe(list, &self.mailed.open());
             for (faults, is_start) in [(due.starts, true), (due.ends, false)] {
-                faults.keys().for_each(|key| self.mailed.record(*key, is_start));
+                faults.keys().for_each(|key| self.mailed.record_mail(*key, is_start));
                 mails.extend(faults.keys().map(|key| (second, *key, is_start)));
             }
 
@@ -187,7 +187,7 @@ async fn a_fault_is_mailed_after_three_minutes_and_its_end_after_one() {
     let well = list(&[1, 2, 3].map(healthy));
     let sick = list(&[healthy(1), healthy(2), dead(3)]);
     let mut sender = Sender::default();
-    let key = (ServerUnreachable, 3);
+    let key = FaultKey { kind: ServerUnreachable, node: 3 };
 
     assert_eq!([sender.run(&sick, 180).await, sender.run(&well, 600).await], [[], []]);
     for _ in 0..2 {
@@ -201,7 +201,7 @@ async fn a_fault_is_mailed_after_three_minutes_and_its_end_after_one() {
 async fn a_new_leader_mails_only_the_end_even_if_the_fault_has_moved_to_it() {
     let mut old = Sender::default();
     let mut new = Sender::default();
-    let key = (Webhook, 0);
+    let key = FaultKey { kind: Webhook, node: 0 };
     let on = |id| list(&[reporting(id, Webhook, 0), healthy(3 - id), healthy(3)]);
 
     assert_eq!(old.run(&on(1), 600).await, [(180, key, true)]);
@@ -220,20 +220,23 @@ async fn the_death_of_a_server_does_not_end_its_faults_and_a_second_death_is_mai
     sender.run(&list(&[healthy(1), healthy(2), reporting(3, LogOutput, 0)]), 600).await;
 
     let mails = sender.run(&list(&[healthy(1), healthy(2), dead(3)]), 600).await;
-    assert_eq!(mails, [(180, (ServerUnreachable, 3), true)]);
+    assert_eq!(mails, [(180, FaultKey { kind: ServerUnreachable, node: 3 }, true)]);
 
     let mails =
         sender.run(&FaultList::of_members(&[healthy(1), dead(2), dead(3)], false), 600).await;
-    assert_eq!(mails, [(180, (NoQuorum, 1), true)]);
+    assert_eq!(mails, [(180, FaultKey { kind: NoQuorum, node: 1 }, true)]);
 }
 
 #[test]
 fn another_servers_announcements_are_limited() {
     let mailed = Announcements::default();
-    mailed.merge([("new".to_owned(), 1, 1), (Sealed.to_string(), 1, u64::MAX)]);
+    mailed.merge([
+        Announcement { kind: "new".to_owned(), node: 1, count: 1 },
+        Announcement { kind: Sealed.to_string(), node: 1, count: u64::MAX },
+    ]);
     assert_eq!(mailed.export(), []);
 
-    mailed.merge((0..5000).map(|node| (Sealed.to_string(), node, 1)));
+    mailed.merge((0..5000).map(|node| Announcement { kind: Sealed.to_string(), node, count: 1 }));
     assert_eq!(mailed.open().len(), 4096);
 }
 

@@ -1,7 +1,8 @@
-//! The announcement of a change of mail or of an audit destination to the old one.
+//! Tells the old destination when the mail settings or an audit destination are changed.
 //!
-//! The change never waits for it, because the old destination may no longer exist. Only the records
-//! of the change are sent, because the old destination may have been a mistake.
+//! The change never waits for this announcement, because the old destination may no longer exist.
+//! Only the audit records of the change itself are sent, because the old destination may have been
+//! configured by mistake.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -36,15 +37,18 @@ impl Forwarder {
         tls: Arc<TlsReloader>,
         tasks: &mut JoinSet<()>,
     ) {
-        // The faults of a destination end with its settings.
+        // Report faults to a throwaway list, because the old destination is no longer configured
+        // and its failures are not faults of this server.
         let fault = holdfast_core::faults::Faults::default().reporter(self.transport.fault_kind());
         let context = Arc::clone(&self.context);
         let transport = self.transport.clone();
         let old = Self { context, transport, fault };
 
-        // The new forwarder has not started yet, so this is how far the old one has come.
+        // Read the forwarding position now. The new forwarder has not started yet, so the position
+        // is still that of the old forwarder.
         let progress = query::forwarded(self.context.consensus().state_store());
 
+        // Remove the finished tasks, so that only unfinished announcements count towards the limit.
         while tasks.try_join_next().is_some() {}
         if tasks.len() >= MAX_ANNOUNCEMENTS {
             return log_failure(group, "too many earlier changes are still being announced");
@@ -61,7 +65,7 @@ impl Forwarder {
 
             let mut last_error = "it has not responded".to_owned();
             let sending = async {
-                let records = old.changes(group, sequences).await?;
+                let records = old.read_changes(group, sequences).await?;
                 let progress = progress.map_err(ServiceError::from)?;
                 old.deliver(&tls, &records, &progress, &mut last_error).await
             };
@@ -74,25 +78,23 @@ impl Forwarder {
         });
     }
 
-    async fn changes(
+    async fn read_changes(
         &self,
         group: SettingGroup,
         sequences: RangeInclusive<u64>,
     ) -> Result<Vec<AuditRecord>, ServiceError> {
-        let is_change = |record: &AuditRecord| {
-            let setting = record.details.get(Detail::Setting).and_then(SettingDefinition::of);
-            record.action == AuditAction::SettingChange
-                && record.outcome == AuditOutcome::Ok
-                && sequences.contains(&record.sequence)
-                && setting.is_some_and(|setting| setting.group == group)
-        };
-
         let mut changes = Vec::new();
-        let mut read = sequences.start().saturating_sub(1);
-        while read < *sequences.end() {
-            let page = self.context.records_after(read).await?;
-            read = page.last().map_or(u64::MAX, |last| last.sequence);
-            changes.extend(page.into_iter().filter(is_change));
+        let mut last_read = sequences.start().saturating_sub(1);
+        while last_read < *sequences.end() {
+            let page = self.context.records_after(last_read).await?;
+
+            // An empty page is the end of the log, and ends the loop.
+            last_read = page.last().map_or(u64::MAX, |last| last.sequence);
+            for record in page {
+                if sequences.contains(&record.sequence) && is_change_of(&record, group) {
+                    changes.push(record);
+                }
+            }
         }
 
         Ok(changes)
@@ -107,7 +109,7 @@ impl Forwarder {
         last_error: &mut String,
     ) -> Result<(), ForwardError> {
         let mut backoff = DELIVERY_BACKOFF;
-        let mut pause = |error: ForwardError| {
+        let mut record_error_and_wait = |error: ForwardError| {
             *last_error = with_causes(&error);
             sleep(backoff.next_with_equal_jitter(holdfast_core::runtime::random_u64()))
         };
@@ -115,21 +117,29 @@ impl Forwarder {
         if let ForwardTransport::Mail(mailer) = &self.transport {
             let mut announcement = mailer.announcement(&self.context, records, progress).await?;
             while let Some(error) = announcement.send().await.map_err(Arc::new)? {
-                pause(Arc::new(error).into()).await;
+                record_error_and_wait(Arc::new(error).into()).await;
             }
             return Ok(());
         }
 
         let mut unsent = records.to_vec();
-        while let Some(batch) = self.batch(&unsent)? {
+        while let Some(batch) = self.encode_batch(&unsent)? {
             match self.send(tls, &batch).await {
                 Ok(()) => unsent.retain(|record| record.sequence > batch.last.sequence),
-                Err(error) => pause(error).await,
+                Err(error) => record_error_and_wait(error).await,
             }
         }
 
         Ok(())
     }
+}
+
+/// Returns whether `record` is a successful change of a setting in `group`.
+fn is_change_of(record: &AuditRecord, group: SettingGroup) -> bool {
+    let setting = record.details.get(Detail::Setting).and_then(SettingDefinition::of);
+    record.action == AuditAction::SettingChange
+        && record.outcome == AuditOutcome::Ok
+        && setting.is_some_and(|setting| setting.group == group)
 }
 
 fn log_failure(group: SettingGroup, error: &str) {

@@ -43,8 +43,8 @@ pub(super) struct Api {
 }
 
 impl Api {
-    /// Returns the addresses at which devices reach the cluster. If there are public addresses,
-    /// devices do not learn those of the members.
+    /// Returns the addresses at which devices reach the cluster. If public addresses are
+    /// configured, devices receive only these, and not the members' own addresses.
     pub(super) fn device_addresses(&self) -> Vec<String> {
         if self.public_addresses.is_empty() {
             self.context.consensus().client_addresses()
@@ -56,8 +56,9 @@ impl Api {
 
 impl HandlerState for Api {
     fn authenticated_caller(&self, extensions: &Extensions) -> Option<Arc<Caller>> {
-        // The handler authenticates the caller again, and returns the error.
-        self.authorizer.caller(extensions).ok()
+        // The error can be dropped here, because the handler authenticates the caller again and
+        // returns the same error.
+        self.authorizer.identify_caller(extensions).ok()
     }
 }
 
@@ -97,7 +98,7 @@ macro_rules! handlers {
     // A change whose response also lists the pending changes that it has replaced.
     (@respond $request:ident, $api:ident, $permit:ident, $parsed:ident, replacing) => {{
         type Response = <v1::$request as holdfast_proto::Rpc>::Response;
-        let (done, replaced_changes) =
+        let holdfast_service::ReplacingChange { change: done, replaced_changes } =
             $api.context.replacing_change(&$permit, $parsed.0, $parsed.1).await?;
         let position = Some($crate::grpc::encode::position(done.position));
         let response = Response { changed: done.changed, position, replaced_changes };

@@ -13,36 +13,47 @@ use super::{decode, encode};
 use holdfast_service::{Filter, Head, ServiceError, SignedCheckpoint};
 
 handlers! {
-    ListRecords(ListRecordsRequest) => stream records;
-    GetHead(GetHeadRequest) => head;
+    ListRecords(ListRecordsRequest) => stream list_records;
+    GetHead(GetHeadRequest) => get_head;
+}
+
+/// A parsed request to list audit records.
+#[derive(Debug)]
+pub(in crate::grpc) struct RecordsRequest {
+    filter: Filter,
+    stale: bool,
 }
 
 impl Api {
-    async fn records(
+    async fn list_records(
         &self,
         permit: Permit,
-        (filter, stale): (Filter, bool),
+        request: RecordsRequest,
     ) -> Result<Responses<v1::ListRecordsResponse>, ServiceError> {
-        let mut listing = self.audit.list(&permit, filter, stale).await?;
+        let mut listing = self.audit.list(&permit, request.filter, request.stale).await?;
 
         Ok(Box::pin(async_stream::try_stream! {
             // At least one message is always sent, so that an empty listing still carries the audit
             // head.
             let mut sent_any = false;
             while let Some(page) = listing.next_page().await? {
-                for message in messages(&page, &listing.head) {
+                for message in split_into_responses(&page, &listing.head) {
                     sent_any = true;
                     yield message;
                 }
             }
 
             if !sent_any {
-                yield message(Vec::new(), &listing.head);
+                yield encode_response(Vec::new(), &listing.head);
             }
         }))
     }
 
-    async fn head(&self, permit: Permit, stale: bool) -> Result<v1::GetHeadResponse, ServiceError> {
+    async fn get_head(
+        &self,
+        permit: Permit,
+        stale: bool,
+    ) -> Result<v1::GetHeadResponse, ServiceError> {
         let (head, checkpoint) = self.audit.head(&permit, stale).await?;
         Ok(v1::GetHeadResponse {
             head: Some(encode::audit_head(&head.audit)),
@@ -81,14 +92,17 @@ impl ApiRequest for v1::GetHeadRequest {
 }
 
 impl ApiRequest for v1::ListRecordsRequest {
-    type Parsed = (Filter, bool);
+    type Parsed = RecordsRequest;
 
     fn parse(self) -> Result<Self::Parsed, ServiceError> {
-        if self.last_sequence != 0 && self.last_sequence < self.first_sequence {
+        let has_upper_bound = self.last_sequence != 0;
+        if has_upper_bound && self.last_sequence < self.first_sequence {
             return Err(FieldError::new("last_sequence", "is less than first_sequence").into());
         }
 
         let decode::TimeRange { since, until } = decode::time_range(self.since_ms, self.until_ms)?;
+
+        // A full identity contains a slash, as in `operator/NAME`. Any other text is a name.
         let is_name = !self.actor.is_empty() && !self.actor.contains('/');
         let actor_name =
             if is_name { Some(Text::name("actor", self.actor.as_str())?) } else { None };
@@ -107,7 +121,7 @@ impl ApiRequest for v1::ListRecordsRequest {
             newest_first: self.newest_first,
             limit: (self.limit > 0).then_some(self.limit as usize),
         };
-        Ok((filter, self.stale))
+        Ok(RecordsRequest { filter, stale: self.stale })
     }
 
     fn stale(&self) -> bool {
@@ -116,26 +130,28 @@ impl ApiRequest for v1::ListRecordsRequest {
 }
 
 /// Splits a page of audit records into response messages that fit the size budget.
-fn messages(page: &[AuditRecord], head: &Head) -> Vec<v1::ListRecordsResponse> {
+fn split_into_responses(page: &[AuditRecord], head: &Head) -> Vec<v1::ListRecordsResponse> {
     let mut responses = Vec::new();
     let mut budget = MessageBudget::default();
     let mut records = Vec::new();
     for record in page.iter().map(encode_record) {
         if !budget.try_add(&record) {
-            responses.push(message(std::mem::take(&mut records), head));
+            responses.push(encode_response(std::mem::take(&mut records), head));
             budget = MessageBudget::default();
+
+            // The record starts the next message, so count it towards the new budget.
             budget.try_add(&record);
         }
         records.push(record);
     }
 
     if !records.is_empty() {
-        responses.push(message(records, head));
+        responses.push(encode_response(records, head));
     }
     responses
 }
 
-fn message(records: Vec<v1::AuditRecord>, head: &Head) -> v1::ListRecordsResponse {
+fn encode_response(records: Vec<v1::AuditRecord>, head: &Head) -> v1::ListRecordsResponse {
     v1::ListRecordsResponse {
         records,
         head: Some(encode::audit_head(&head.audit)),

@@ -76,14 +76,18 @@ impl RequestAuthorizer {
 
     /// Identifies the caller. A certificate is verified once per connection, but its validity
     /// period is checked on every call.
-    pub(super) fn caller(&self, extensions: &Extensions) -> Result<Arc<Caller>, ServiceError> {
+    pub(super) fn identify_caller(
+        &self,
+        extensions: &Extensions,
+    ) -> Result<Arc<Caller>, ServiceError> {
         if let Some(TokenCaller(caller)) = extensions.get() {
             caller.check_valid(self.context.now())?;
             return Ok(Arc::clone(caller));
         }
 
-        let missing = || IdentityError::Certificate(CertificateError::Missing);
-        let peer = extensions.get::<PeerCertificates>().ok_or_else(missing)?;
+        let peer = extensions
+            .get::<PeerCertificates>()
+            .ok_or(IdentityError::Certificate(CertificateError::Missing))?;
         Ok(identify_cached(peer, &self.authorities, self.context.cluster(), self.context.now())?)
     }
 
@@ -95,7 +99,7 @@ impl RequestAuthorizer {
         operation: Operation,
     ) -> Result<(Permit, Q::Parsed), CallError> {
         let (_, extensions, bytes) = request.into_parts();
-        let caller = self.caller(&extensions)?;
+        let caller = self.identify_caller(&extensions)?;
         tracing::Span::current().record("caller", caller.actor().to_string());
 
         let request: Q = rpc::decode(bytes)?;
@@ -112,7 +116,8 @@ impl RequestAuthorizer {
 #[cfg(any(test, feature = "testing"))]
 pub(super) fn is_valid<M: ApiRequest>(bytes: &[u8]) -> bool {
     let Ok(message) = rpc::decode::<M>(Bytes::copy_from_slice(bytes)) else { return false };
-    // The input has no field that this message type knows, so it is a different request.
+    // The input was not empty but decoded to an empty message. It has only fields that this message
+    // type does not know, so it is a request of another type.
     if message.encoded_len() == 0 && !bytes.is_empty() {
         return false;
     }

@@ -24,7 +24,8 @@ use super::{decode, encode};
 use crate::backups::backup_status;
 use crate::validity::{self, LongLivedCertificates};
 use holdfast_service::{
-    self as service, InitCluster, MAX_INITIAL_NODES, NodeSpec, ServiceError, SplitRootKey,
+    self as service, FinishedUpgrade, InitCluster, MAX_INITIAL_NODES, NodeSpec, ServiceError,
+    SplitRootKey,
 };
 
 /// Maximum number of certificates in the escrow signer's chain in a request.
@@ -36,7 +37,7 @@ pub(super) const MAX_PRIVATE_KEY_BYTES: usize = 4096;
 
 handlers! {
     InitCluster(InitClusterRequest) => init;
-    GetStatus(GetStatusRequest) => status;
+    GetStatus(GetStatusRequest) => get_status;
     AdmitNode(AdmitNodeRequest) => admit;
     AddLearner(AddLearnerRequest) => add_learner;
     PromoteNode(PromoteNodeRequest) => promote;
@@ -57,7 +58,7 @@ impl Api {
         Ok(v1::InitClusterResponse { cluster_id: self.context.cluster().to_string(), epoch })
     }
 
-    async fn status(
+    async fn get_status(
         &self,
         permit: Permit,
         all_members: bool,
@@ -93,7 +94,7 @@ impl Api {
         let roles = self.context.roles(permit.caller())?;
         let sees_details = matches!(permit.actor(), Actor::Node(_))
             || Right::ReadConfiguration.roles().iter().any(|role| roles.contains(role));
-        Ok(if sees_details { response } else { health_only(response) })
+        Ok(if sees_details { response } else { redact_configuration(response) })
     }
 
     async fn admit(
@@ -146,7 +147,7 @@ impl Api {
         permit: Permit,
         id: RequestId,
     ) -> Result<v1::FinishUpgradeResponse, ServiceError> {
-        let (changed, version) = self.cluster.finish_upgrade(&permit, id).await?;
+        let FinishedUpgrade { changed, version } = self.cluster.finish_upgrade(&permit, id).await?;
         Ok(v1::FinishUpgradeResponse { changed, state_version: version.get() })
     }
 }
@@ -171,11 +172,14 @@ impl ApiRequest for v1::InitClusterRequest {
         }
 
         let split = decode_split(&root_key, self.share_set.as_ref())?;
-        let nodes = self.nodes.into_iter().enumerate();
+        let nodes = self
+            .nodes
+            .into_iter()
+            .enumerate()
+            .map(|(i, node)| decode_node(&format!("nodes[{i}]"), node))
+            .collect::<Result<_, _>>()?;
         let init = InitCluster {
-            nodes: nodes
-                .map(|(i, node)| decode_node(&format!("nodes[{i}]"), node))
-                .collect::<Result<_, _>>()?,
+            nodes,
             administrator: decode::operator("first_administrator", &self.first_administrator)?,
             signer: SigningMaterial { chain: self.signer_chain, private_key },
             split,
@@ -207,7 +211,7 @@ impl ApiRequest for v1::GetStatusRequest {
 
 parser!(v1::AdmitNodeRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    let node = node_id("node_id", request.node_id)?;
+    let node = decode_node_id("node_id", request.node_id)?;
     if request.host.is_empty() {
         return Err(FieldError::new("host", "is empty").into());
     }
@@ -223,15 +227,16 @@ parser!(v1::AddLearnerRequest, (RequestId, NodeSpec), |request| {
 });
 
 parser!(v1::PromoteNodeRequest, (RequestId, NodeId), |request| {
-    Ok((decode::request_id(&request.request_id)?, node_id("node_id", request.node_id)?))
+    Ok((decode::request_id(&request.request_id)?, decode_node_id("node_id", request.node_id)?))
 });
 
 parser!(v1::RemoveNodeRequest, (RequestId, NodeId), |request| {
-    Ok((decode::request_id(&request.request_id)?, node_id("node_id", request.node_id)?))
+    Ok((decode::request_id(&request.request_id)?, decode_node_id("node_id", request.node_id)?))
 });
 
 parser!(v1::TransferLeadershipRequest, (RequestId, Option<NodeId>), |request| {
-    let to = (request.node_id != 0).then_some(NodeId::new(request.node_id));
+    let names_successor = request.node_id != 0;
+    let to = names_successor.then_some(NodeId::new(request.node_id));
     Ok((decode::request_id(&request.request_id)?, to))
 });
 
@@ -239,21 +244,20 @@ parser!(v1::FinishUpgradeRequest, RequestId, |request| {
     Ok(decode::request_id(&request.request_id)?)
 });
 
-pub(super) fn node_id(path: &str, id: u64) -> Result<NodeId, FieldError> {
+pub(super) fn decode_node_id(path: &str, id: u64) -> Result<NodeId, FieldError> {
     if id == 0 {
         return Err(FieldError::new(path.to_owned(), "must be 1 or more"));
     }
     Ok(NodeId::new(id))
 }
 
-fn address(path: String, text: String) -> Result<String, FieldError> {
-    let port = text.rsplit_once(':').and_then(|(host, port)| {
-        let fits = !host.is_empty() && text.len() <= limits::MAX_NAME_BYTES;
-        port.parse::<u16>().ok().filter(|port| fits && *port > 0)
+fn decode_address(path: String, text: String) -> Result<String, FieldError> {
+    let has_host_and_port = text.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
     });
+    let is_plain = !text.chars().any(|c| c.is_control() || c.is_whitespace());
 
-    let plain = !text.chars().any(|c| c.is_control() || c.is_whitespace());
-    if port.is_some() && plain {
+    if has_host_and_port && is_plain && text.len() <= limits::MAX_NAME_BYTES {
         Ok(text)
     } else {
         Err(FieldError::new(path, "must be host:port of at most 256 bytes"))
@@ -262,9 +266,9 @@ fn address(path: String, text: String) -> Result<String, FieldError> {
 
 pub(super) fn decode_node(path: &str, node: v1::NodeSpec) -> Result<NodeSpec, FieldError> {
     Ok(NodeSpec {
-        id: node_id(&format!("{path}.node_id"), node.node_id)?,
-        peer_address: address(format!("{path}.peer_address"), node.peer_address)?,
-        client_address: address(format!("{path}.client_address"), node.client_address)?,
+        id: decode_node_id(&format!("{path}.node_id"), node.node_id)?,
+        peer_address: decode_address(format!("{path}.peer_address"), node.peer_address)?,
+        client_address: decode_address(format!("{path}.client_address"), node.client_address)?,
     })
 }
 
@@ -313,10 +317,13 @@ fn encode_status(status: &service::Status) -> v1::GetStatusResponse {
     }
 }
 
-/// Removes the configuration from a status, including every error text, which can quote it. What
-/// remains shows whether the cluster is healthy, and where a holder of a key share unseals it.
-fn health_only(mut status: v1::GetStatusResponse) -> v1::GetStatusResponse {
-    status.faults.iter_mut().for_each(|fault| fault.details.clear());
+/// Removes the configuration from a status. Error texts are hidden too, because they can quote the
+/// configuration. What remains shows whether the cluster is healthy, and at which addresses the
+/// holder of a key share can unseal it.
+fn redact_configuration(mut status: v1::GetStatusResponse) -> v1::GetStatusResponse {
+    for fault in &mut status.faults {
+        fault.details.clear();
+    }
 
     let mut texts = Vec::new();
     for member in status.members.iter_mut().chain(&mut status.joining) {
@@ -332,7 +339,8 @@ fn health_only(mut status: v1::GetStatusResponse) -> v1::GetStatusResponse {
         texts.extend([&mut report.source, &mut report.problem]);
     }
 
-    // An empty text means that there is no fault, so a text is replaced and not cleared.
+    // Replace each text instead of clearing it, because an empty text would mean that there is no
+    // fault.
     for text in texts.into_iter().filter(|text| !text.is_empty()) {
         "(hidden)".clone_into(text);
     }

@@ -24,6 +24,12 @@ handlers! {
     ReportUnlockChange(ReportUnlockChangeRequest);
 }
 
+/// A parsed check-in of a device.
+pub(in crate::grpc) struct ParsedCheckIn {
+    device: DeviceId,
+    digest: u64,
+}
+
 impl Api {
     async fn report(
         &self,
@@ -31,59 +37,67 @@ impl Api {
         (id, report): (RequestId, ReportCompliance),
     ) -> Result<v1::ReportComplianceResponse, ServiceError> {
         let response = self.context.report(&permit, id, report).await?;
-        Ok(report_response(response, self.device_addresses()))
+        Ok(encode_report_response(response, self.device_addresses()))
     }
 
     async fn store_check_in(
         &self,
         permit: Permit,
-        (device, digest): (DeviceId, u64),
+        check_in: ParsedCheckIn,
     ) -> Result<v1::CheckInResponse, ServiceError> {
-        let response = self.context.check_in(&permit, device, digest).await?;
-        let response = response.map(|response| report_response(response, self.device_addresses()));
+        let response = self
+            .context
+            .check_in(&permit, check_in.device, check_in.digest)
+            .await?
+            .map(|response| encode_report_response(response, self.device_addresses()));
         Ok(v1::CheckInResponse { response })
     }
 }
 
-fn report_response(
-    reported: ReportResponse,
+fn encode_report_response(
+    response: ReportResponse,
     server_addresses: Vec<String>,
 ) -> v1::ReportComplianceResponse {
     v1::ReportComplianceResponse {
         server_addresses,
-        verdict: reported.verdict.as_ref().map(device_verdict),
-        network_unlock: reported.network_unlock.as_ref().map(super::network_unlock::encode_orders),
-        rotation_due_volume_ids: reported.rotation_due.iter().map(ToString::to_string).collect(),
-        deferred_rotations: reported.deferred.iter().map(deferred_rotation).collect(),
-        position: Some(encode::position(reported.position)),
-        newest_keys: reported.newest.iter().map(newest_key).collect(),
-        exposed_key_ids: reported.exposed.iter().map(ToString::to_string).collect(),
-        in_use_key_ids: reported.in_use.iter().map(ToString::to_string).collect(),
-        replaceable_key_ids: reported.replaceable.iter().map(ToString::to_string).collect(),
-        tpm_orders: reported.tpm_orders,
-        renew_certificate: reported.renew,
-        policy: reported.policy,
-        grace_remaining_ms: reported.grace_remaining_ms,
-        device_exempt: reported.device_exempt,
-        exempt_volume_ids: reported.exempt_volumes.iter().map(ToString::to_string).collect(),
-        digest: reported.digest.unwrap_or_default(),
+        verdict: response.verdict.as_ref().map(encode_device_verdict),
+        network_unlock: response.network_unlock.as_ref().map(super::network_unlock::encode_orders),
+        rotation_due_volume_ids: response.rotation_due.iter().map(ToString::to_string).collect(),
+        deferred_rotations: response.deferred.iter().map(encode_deferred_rotation).collect(),
+        position: Some(encode::position(response.position)),
+        newest_keys: response.newest.iter().map(encode_newest_key).collect(),
+        exposed_key_ids: response.exposed.iter().map(ToString::to_string).collect(),
+        in_use_key_ids: response.in_use.iter().map(ToString::to_string).collect(),
+        replaceable_key_ids: response.replaceable.iter().map(ToString::to_string).collect(),
+        tpm_orders: response.tpm_orders,
+        renew_certificate: response.renew,
+        policy: response.policy,
+        grace_remaining_ms: response.grace_remaining_ms,
+        device_exempt: response.device_exempt,
+        exempt_volume_ids: response.exempt_volumes.iter().map(ToString::to_string).collect(),
+        digest: response.digest.unwrap_or_default(),
     }
 }
 
-fn device_verdict(judged: &DeviceEvaluation) -> v1::DeviceVerdict {
-    let failing = judged.volumes.iter().filter(|(_, verdict)| verdict.status.is_failing());
+fn encode_device_verdict(evaluation: &DeviceEvaluation) -> v1::DeviceVerdict {
+    let failing_volume_ids = evaluation
+        .volumes
+        .iter()
+        .filter(|(_, verdict)| verdict.status.is_failing())
+        .map(|(id, _)| id.to_string())
+        .collect();
     v1::DeviceVerdict {
-        summary: judged.verdict.summary(),
-        failing: judged.verdict.status.is_failing(),
-        failing_volume_ids: failing.map(|(id, _)| id.to_string()).collect(),
+        summary: evaluation.verdict.summary(),
+        failing: evaluation.verdict.status.is_failing(),
+        failing_volume_ids,
     }
 }
 
-fn deferred_rotation((volume, until): &(VolumeId, Timestamp)) -> v1::DeferredRotation {
+fn encode_deferred_rotation((volume, until): &(VolumeId, Timestamp)) -> v1::DeferredRotation {
     v1::DeferredRotation { volume_id: volume.to_string(), until_ms: until.as_millis() }
 }
 
-fn newest_key((volume, key): &(VolumeId, Option<KeyRef>)) -> v1::NewestKey {
+fn encode_newest_key((volume, key): &(VolumeId, Option<KeyRef>)) -> v1::NewestKey {
     v1::NewestKey {
         volume_id: volume.to_string(),
         protector_id: key.map(|key| key.protector.to_string()).unwrap_or_default(),
@@ -109,8 +123,8 @@ impl ApiRequest for v1::ReportComplianceRequest {
             serial_number: Text::serial_number("serial_number", &self.serial_number)?,
             run: Some(self.run_id).filter(|run| *run != 0),
             users: decode::users("users", self.users)?,
-            logins: logins(self.logins)?,
-            volumes: volumes(self.volumes)?,
+            logins: decode_logins(self.logins)?,
+            volumes: decode_volumes(self.volumes)?,
             has_tpm: self.has_tpm,
             is_portable: self.is_portable,
         };
@@ -130,8 +144,8 @@ impl ApiRequest for v1::ReportUnlockChangeRequest {
         let change = UnlockChange {
             device: decode::id("device_id", &self.device_id)?,
             volume: decode::id("volume_id", &self.volume_id)?,
-            added: key_slots("added", &self.added)?,
-            removed: key_slots("removed", &self.removed)?,
+            added: decode_key_slots("added", &self.added)?,
+            removed: decode_key_slots("removed", &self.removed)?,
             account: self.account.map(|account| decode::user("account", account)).transpose()?,
             is_automatic: self.automatic,
             detected_at: Timestamp::from_millis(self.detected_at_ms),
@@ -149,21 +163,23 @@ impl ApiRequest for v1::ReportUnlockChangeRequest {
     }
 }
 
-fn key_slots(path: &'static str, list: &[v1::KeySlot]) -> Result<Vec<KeySlot>, FieldError> {
+fn decode_key_slots(path: &'static str, list: &[v1::KeySlot]) -> Result<Vec<KeySlot>, FieldError> {
     decode::check_max_len(path, list, limits::MAX_CHANGED_KEY_SLOTS)?;
 
-    let slot = |(i, slot): (usize, &v1::KeySlot)| {
+    let mut slots = Vec::with_capacity(list.len());
+    for (i, slot) in list.iter().enumerate() {
         let method = decode::unlock_method(&format!("{path}[{i}].method"), slot.method)?;
-        Ok(KeySlot { method, number: slot.number })
-    };
-    list.iter().enumerate().map(slot).collect()
+        slots.push(KeySlot { method, number: slot.number });
+    }
+
+    Ok(slots)
 }
 
 impl ApiRequest for v1::CheckInRequest {
-    type Parsed = (DeviceId, u64);
+    type Parsed = ParsedCheckIn;
 
     fn parse(self) -> Result<Self::Parsed, ServiceError> {
-        Ok((decode::id("device_id", &self.device_id)?, self.digest))
+        Ok(ParsedCheckIn { device: decode::id("device_id", &self.device_id)?, digest: self.digest })
     }
 
     fn device(&self) -> Result<Option<DeviceId>, FieldError> {
@@ -172,7 +188,7 @@ impl ApiRequest for v1::CheckInRequest {
 }
 
 /// Decodes the console logins, and orders them with the most recent first.
-fn logins(list: Vec<v1::Login>) -> Result<Vec<Login>, FieldError> {
+fn decode_logins(list: Vec<v1::Login>) -> Result<Vec<Login>, FieldError> {
     let mut logins = Vec::with_capacity(list.len());
     for (i, login) in list.into_iter().enumerate() {
         let user = decode::user(&format!("logins[{i}].user"), login.user.unwrap_or_default())?;
@@ -184,12 +200,12 @@ fn logins(list: Vec<v1::Login>) -> Result<Vec<Login>, FieldError> {
     Ok(logins)
 }
 
-fn volumes(list: Vec<v1::VolumeCompliance>) -> Result<Vec<VolumeCompliance>, FieldError> {
-    let mut seen = BTreeSet::new();
+fn decode_volumes(list: Vec<v1::VolumeCompliance>) -> Result<Vec<VolumeCompliance>, FieldError> {
+    let mut seen_ids = BTreeSet::new();
     let mut volumes = Vec::with_capacity(list.len());
     for (i, volume) in list.into_iter().enumerate() {
         let volume = decode::compliance(&format!("volumes[{i}]"), volume)?;
-        if !seen.insert(volume.volume) {
+        if !seen_ids.insert(volume.volume) {
             let field = format!("volumes[{i}].volume_id");
             return Err(FieldError::new(field, "is listed before"));
         }

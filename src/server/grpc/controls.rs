@@ -24,8 +24,8 @@ use holdfast_service::{DisclosureStatus, ListedApproval, ServiceError};
 handlers! {
     RequestApproval(RequestApprovalRequest) => request_approval;
     DecideApproval(DecideApprovalRequest) => decide_approval;
-    ListApprovals(ListApprovalsRequest) => approvals;
-    GetDisclosureStatus(GetDisclosureStatusRequest) => disclosure_status;
+    ListApprovals(ListApprovalsRequest) => list_approvals;
+    GetDisclosureStatus(GetDisclosureStatusRequest) => get_disclosure_status;
     SetDisclosurePolicy(SetDisclosurePolicyRequest);
     StartMassRecovery(StartMassRecoveryRequest);
     EndMassRecovery(EndMassRecoveryRequest) => end_mass_recovery;
@@ -60,30 +60,30 @@ impl Api {
         Ok(v1::DecideApprovalResponse { expires_at_ms, position })
     }
 
-    async fn approvals(
+    async fn list_approvals(
         &self,
         permit: Permit,
         page: Page<ApprovalId>,
     ) -> Result<v1::ListApprovalsResponse, ServiceError> {
-        let listed = self.context.approvals(&permit, page.after, page.limit()).await?;
+        let listed_approvals = self.context.approvals(&permit, page.after, page.limit()).await?;
         let now = self.context.cluster_time();
 
-        let mut named = Vec::new();
-        for entry @ ListedApproval { approval, .. } in &listed {
+        let mut messages = Vec::new();
+        for entry @ ListedApproval { approval, .. } in &listed_approvals {
             let mut message = encode_approval(entry);
             if now < approval.expires_at {
                 message.requester_name =
                     self.context.display_name(&approval.requester, approval.requested_at)?;
             }
-            named.push((approval.id, message));
+            messages.push((approval.id, message));
         }
 
         let (approvals, next_page_token) =
-            page.cut(&named, |(_, message)| message.clone(), |(id, _)| *id);
+            page.cut(&messages, |(_, message)| message.clone(), |(id, _)| *id);
         Ok(v1::ListApprovalsResponse { approvals, next_page_token })
     }
 
-    async fn disclosure_status(
+    async fn get_disclosure_status(
         &self,
         permit: Permit,
         (): (),
@@ -145,15 +145,19 @@ parser!(v1::SetDisclosurePolicyRequest, ChangeRequest, |request| {
     let path = "policy.dual_control_groups";
     // Check the length before building the set, which removes duplicates.
     decode::check_max_len(path, &policy.dual_control_groups, limits::MAX_DUAL_CONTROL_GROUPS)?;
-    let groups = policy.dual_control_groups.iter().enumerate();
-    let groups = groups.map(|(i, name)| decode::id(format!("{path}[{i}]"), name));
+    let dual_control: BTreeSet<GroupName> = policy
+        .dual_control_groups
+        .iter()
+        .enumerate()
+        .map(|(i, name)| decode::id(format!("{path}[{i}]"), name))
+        .collect::<Result<_, _>>()?;
 
     let parts = PolicyParts {
         requester_hour: policy.requester_per_hour,
         requester_day: policy.requester_per_day,
         cluster_hour: policy.cluster_per_hour,
         approval_ms: policy.approval_ms,
-        dual_control: groups.collect::<Result<BTreeSet<GroupName>, _>>()?,
+        dual_control,
     };
     let policy = DisclosurePolicy::new(parts).map_err(|error| {
         let field = format!("policy.{}", error.field);
@@ -177,7 +181,7 @@ parser!(v1::StartMassRecoveryRequest, ChangeRequest, |request| {
 
 parser!(v1::EndMassRecoveryRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    Ok((id, CommandBody::EndMassRecovery(number(request.number)?)))
+    Ok((id, CommandBody::EndMassRecovery(decode_mass_recovery_number(request.number)?)))
 });
 
 /// Returns the page token that makes ListApprovals start at the approval request `first`.
@@ -187,14 +191,13 @@ pub fn approvals_from(first: ApprovalId) -> String {
 }
 
 /// Validates the number that identifies a mass recovery in a request, which must be 1 or more.
-fn number(number: u64) -> Result<u64, FieldError> {
+fn decode_mass_recovery_number(number: u64) -> Result<u64, FieldError> {
     if number == 0 { Err(FieldError::new("number", "must be 1 or more")) } else { Ok(number) }
 }
 
-fn encode_approval(
-    ListedApproval { approval, lost, host_name, keys }: &ListedApproval,
-) -> v1::Approval {
+fn encode_approval(listed: &ListedApproval) -> v1::Approval {
     use v1::ApprovalState as State;
+    let ListedApproval { approval, lost, host_name, keys } = listed;
     let (state, used_at) = match approval.state {
         ApprovalState::Pending => (State::Pending, None),
         ApprovalState::Approved => (State::Approved, None),

@@ -37,8 +37,8 @@ pub(super) fn optional_id<T: FromStr<Err = FieldError>>(
     if text.is_empty() { Ok(None) } else { id(path, text).map(Some) }
 }
 
-/// Parses a request id. The nil UUID is rejected, because the requests of careless clients would
-/// all be treated as the same request.
+/// Parses a request id. The nil UUID is rejected, because all requests of clients that forget to
+/// set an id would otherwise be treated as retries of one request.
 pub(super) fn request_id(text: &str) -> Result<RequestId, FieldError> {
     let id: RequestId = id("request_id", text)?;
     if id.uuid().is_nil() {
@@ -56,12 +56,13 @@ pub(super) struct TimeRange {
 /// Parses the bounds of a time range, in Unix milliseconds. 0 means unbounded (`None`). Fails if
 /// the end is not after the start.
 pub(super) fn time_range(since_ms: u64, until_ms: u64) -> Result<TimeRange, FieldError> {
-    if until_ms != 0 && until_ms <= since_ms {
+    let has_end = until_ms != 0;
+    if has_end && until_ms <= since_ms {
         return Err(FieldError::new("until_ms", "is not after the start of the period"));
     }
 
-    let bound = |ms: u64| (ms != 0).then_some(Timestamp::from_millis(ms));
-    Ok(TimeRange { since: bound(since_ms), until: bound(until_ms) })
+    let optional_timestamp = |ms: u64| (ms != 0).then_some(Timestamp::from_millis(ms));
+    Ok(TimeRange { since: optional_timestamp(since_ms), until: optional_timestamp(until_ms) })
 }
 
 /// Returns the value of a required message field, or an error that names `path` if it is missing.
@@ -100,9 +101,12 @@ pub(super) fn scope(
 ) -> Result<DeviceScope, FieldError> {
     check_max_len(path, names, limits::MAX_GRANT_GROUPS)?;
 
-    let names = names.iter().enumerate();
-    let groups = names.map(|(i, name)| id::<GroupName>(format!("{path}[{i}]"), name));
-    let scope = DeviceScope::of(groups.collect::<Result<Vec<_>, _>>()?).map_err(at(path))?;
+    let groups: Vec<GroupName> = names
+        .iter()
+        .enumerate()
+        .map(|(i, name)| id(format!("{path}[{i}]"), name))
+        .collect::<Result<_, _>>()?;
+    let scope = DeviceScope::of(groups).map_err(at(path))?;
     scope.check(role).map_err(at(path))?;
     Ok(scope)
 }
@@ -122,11 +126,16 @@ pub(super) fn required_reason(reason: String) -> Result<Text, FieldError> {
 
 /// Decodes a user. Errors name the field `path.domain` or `path.name`.
 pub(super) fn user(path: &str, user: v1::User) -> Result<User, FieldError> {
-    // A name that includes its domain is one person with the other spellings of that name.
-    // Any other name is kept as it is, so that an odd account cannot fail a device's report.
-    let split = user.name.parse::<User>().ok().filter(|_| user.domain.is_empty());
-    let parsed = split.map_or_else(|| User::new(user.domain, user.name), Ok);
-    parsed.map_err(|error| {
+    // If the name includes its domain, split it, so that all spellings of the name identify the
+    // same user. Keep any other name as it is, so that an unusual account name cannot cause a
+    // device's whole report to be rejected.
+    if user.domain.is_empty()
+        && let Ok(qualified_user) = user.name.parse::<User>()
+    {
+        return Ok(qualified_user);
+    }
+
+    User::new(user.domain, user.name).map_err(|error| {
         let inner = error.field.strip_prefix("user.").unwrap_or(&error.field);
         FieldError::new(format!("{path}.{inner}"), error.problem.clone())
     })
@@ -135,9 +144,8 @@ pub(super) fn user(path: &str, user: v1::User) -> Result<User, FieldError> {
 /// Decodes the user for whom a key is requested. Unlike the users that a device reports, which may
 /// have any form, this must name a person.
 pub(super) fn named_user(user: v1::User) -> Result<User, FieldError> {
-    let is_blank = |part: &str| !part.is_empty() && !part.chars().any(char::is_alphanumeric);
     for (field, part) in [("user.domain", &user.domain), ("user.name", &user.name)] {
-        if is_blank(part) {
+        if !part.is_empty() && !part.chars().any(char::is_alphanumeric) {
             return Err(FieldError::new(field, "must have a letter or a digit"));
         }
     }
@@ -182,31 +190,32 @@ pub(super) fn compliance(
     path: &str,
     volume: v1::VolumeCompliance,
 ) -> Result<VolumeCompliance, FieldError> {
-    let part = |name: &str| format!("{path}.{name}");
-    let named = |name: &str, text: String| Text::name("name", text).map_err(at(part(name)));
+    let field_path = |name: &str| format!("{path}.{name}");
+    let decode_name =
+        |name: &str, text: String| Text::name("name", text).map_err(at(field_path(name)));
 
     Ok(VolumeCompliance {
-        volume: id(part("volume_id"), &volume.volume_id)?,
-        kind: volume_kind(&part("volume_kind"), volume.volume_kind)?,
-        mount_point: named("mount_point", volume.mount_point)?,
+        volume: id(field_path("volume_id"), &volume.volume_id)?,
+        kind: volume_kind(&field_path("volume_kind"), volume.volume_kind)?,
+        mount_point: decode_name("mount_point", volume.mount_point)?,
         boot_order: volume.boot_order,
-        encryption: encryption_state(&part("encryption_state"), volume.encryption_state)?,
+        encryption: encryption_state(&field_path("encryption_state"), volume.encryption_state)?,
         protection_on: volume.protection_on,
-        cipher: named("cipher", volume.cipher)?,
+        cipher: decode_name("cipher", volume.cipher)?,
         strength: match volume.cipher_strength {
             0 => None,
-            strength => Some(cipher_strength(&part("cipher_strength"), strength)?),
+            strength => Some(cipher_strength(&field_path("cipher_strength"), strength)?),
         },
-        unlocks: unlock_methods(&part("unlock_methods"), &volume.unlock_methods)?,
-        recovery_keys: recovery_keys(&part("recovery_key_ids"), &volume.recovery_key_ids)?,
+        unlocks: unlock_methods(&field_path("unlock_methods"), &volume.unlock_methods)?,
+        recovery_keys: recovery_keys(&field_path("recovery_key_ids"), &volume.recovery_key_ids)?,
         recovery_keys_complete: volume.recovery_keys_complete,
         stale_tpm_digest: volume.stale_tpm_digest,
-        findings: findings(&part("findings"), &volume.findings)?,
+        findings: findings(&field_path("findings"), &volume.findings)?,
         volume_key_hash: volume.volume_key_hash,
         failure: volume.failure.map(|failure| VolumeFailure::lossy(failure.code, &failure.text)),
         verified_key: volume
             .verified_key
-            .map(|verified| verified_key(&part("verified_key"), &verified))
+            .map(|verified| verified_key(&field_path("verified_key"), &verified))
             .transpose()?,
     })
 }
@@ -214,21 +223,25 @@ pub(super) fn compliance(
 fn findings(path: &str, list: &[v1::Finding]) -> Result<Vec<Finding>, FieldError> {
     check_max_len("findings", list, limits::MAX_VOLUME_FINDINGS).map_err(at(path.to_owned()))?;
 
-    let finding = |(i, finding): (usize, &v1::Finding)| {
-        Ok(Finding {
+    let mut findings = Vec::new();
+    for (i, finding) in list.iter().enumerate() {
+        findings.push(Finding {
             id: finding.id,
             method: unlock_method(&format!("{path}[{i}].method"), finding.method)?,
-            // The name comes from a header, and an odd one must not cost the device its report.
+            // Sanitise the name instead of validating it. It comes from the volume's header, and an
+            // unusual name must not cause the device's whole report to be rejected.
             name: VolumeFailure::lossy(0, &finding.name).text,
             is_remembered: finding.remembered,
-        })
-    };
-    list.iter().enumerate().map(finding).collect()
+        });
+    }
+    Ok(findings)
 }
 
 fn unlock_methods(path: &str, list: &[i32]) -> Result<BTreeSet<UnlockMethod>, FieldError> {
-    let methods = list.iter().enumerate();
-    methods.map(|(i, method)| unlock_method(&format!("{path}[{i}]"), *method)).collect()
+    list.iter()
+        .enumerate()
+        .map(|(i, method)| unlock_method(&format!("{path}[{i}]"), *method))
+        .collect()
 }
 
 fn recovery_keys(path: &str, list: &[String]) -> Result<BTreeSet<ProtectorId>, FieldError> {
@@ -257,12 +270,12 @@ fn verified_key(path: &str, verified: &v1::VerifiedKey) -> Result<VerifiedKey, F
 /// items.
 pub(super) fn page_size(size: u32) -> Result<usize, FieldError> {
     let size = usize::try_from(size).unwrap_or(usize::MAX);
-    match size {
-        0 => Ok(100),
-        _ if size <= limits::MAX_PAGE_ITEMS => Ok(size),
-        _ => {
-            let problem = format!("is {size}, at most {} are allowed", limits::MAX_PAGE_ITEMS);
-            Err(FieldError::new("page_size", problem))
-        }
+    if size == 0 {
+        return Ok(100);
     }
+    if size > limits::MAX_PAGE_ITEMS {
+        let problem = format!("is {size}, at most {} are allowed", limits::MAX_PAGE_ITEMS);
+        return Err(FieldError::new("page_size", problem));
+    }
+    Ok(size)
 }

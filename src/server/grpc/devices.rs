@@ -19,15 +19,15 @@ handlers! {
     MarkDeviceFound(MarkDeviceFoundRequest);
     PlaceHold(PlaceHoldRequest);
     LiftHold(LiftHoldRequest);
-    ListDeviceUsers(ListDeviceUsersRequest) => users;
+    ListDeviceUsers(ListDeviceUsersRequest) => list_device_users;
     AssignUser(AssignUserRequest);
     PlanKeyAssignments(PlanKeyAssignmentsRequest) => plan_key_assignments;
     AssignKeys(AssignKeysRequest);
     RemoveUser(RemoveUserRequest) => replacing;
     DeleteDevice(DeleteDeviceRequest);
     CancelDeletion(CancelDeletionRequest);
-    ListDeletions(ListDeletionsRequest) => deletions;
-    GetDeviceEvidence(GetDeviceEvidenceRequest) => evidence;
+    ListDeletions(ListDeletionsRequest) => list_deletions;
+    GetDeviceEvidence(GetDeviceEvidenceRequest) => get_device_evidence;
     MergeDevice(MergeDeviceRequest);
     UnmergeDevice(UnmergeDeviceRequest);
     MarkKeyReplaced(MarkKeyReplacedRequest);
@@ -36,20 +36,20 @@ handlers! {
 }
 
 impl Api {
-    async fn evidence(
+    async fn get_device_evidence(
         &self,
         permit: Permit,
         (id, device): (RequestId, DeviceId),
     ) -> Result<v1::GetDeviceEvidenceResponse, ServiceError> {
-        let signed = self.audit.device_evidence(&permit, id, device).await?;
+        let evidence = self.audit.device_evidence(&permit, id, device).await?;
         Ok(v1::GetDeviceEvidenceResponse {
-            text: signed.text,
-            cluster_id: signed.cluster.to_string(),
-            head: Some(encode::audit_head(&signed.fields.head)),
-            time_ms: signed.fields.time.as_millis(),
-            node_id: signed.node.get(),
-            signature: signed.signature,
-            signer_chain: signed.signer_chain,
+            text: evidence.text,
+            cluster_id: evidence.cluster.to_string(),
+            head: Some(encode::audit_head(&evidence.fields.head)),
+            time_ms: evidence.fields.time.as_millis(),
+            node_id: evidence.node.get(),
+            signature: evidence.signature,
+            signer_chain: evidence.signer_chain,
         })
     }
 }

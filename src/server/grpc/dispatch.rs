@@ -87,14 +87,14 @@ pub(super) fn routes<S: HandlerState>(
         let state = Arc::clone(&state);
         let context = Arc::clone(context);
 
-        let serve = move |request: axum::extract::Request| {
+        let service = tower::service_fn(move |request: axum::extract::Request| {
             let call = Call { handler, state: Arc::clone(&state), context: Arc::clone(&context) };
             let mut grpc = Grpc::new(ErasedCodec)
                 .max_decoding_message_size(max_request_bytes)
                 .max_encoding_message_size(MAX_MESSAGE_BYTES);
             async move { Ok::<_, Infallible>(grpc.server_streaming(call, request).await) }
-        };
-        router = router.route_service(handler.path, tower::service_fn(serve));
+        });
+        router = router.route_service(handler.path, service);
     }
 
     router.into()
@@ -107,8 +107,9 @@ struct Call<S: 'static> {
     context: Arc<Context>,
 }
 
-/// Runs a handler. The call of a device first waits for the device's rate of work, and then cannot
-/// be cancelled, because its audit records are charged only when its outcome is known.
+/// Runs a handler. A call from a device is first throttled to the device's allowed rate of work. It
+/// then runs in its own task, so that the device cannot cancel it: the call's audit records are
+/// charged to the device only when the outcome is known.
 async fn run_handler<S: HandlerState>(
     handler: &'static Handler<S>,
     state: Arc<S>,
@@ -124,8 +125,9 @@ async fn run_handler<S: HandlerState>(
     context.throttle_device(device, address, request.get_ref().len()).await?;
 
     let call = async move { (handler.handle)(&state, request).await };
-    let finished = tokio::spawn(call.in_current_span()).await;
-    finished.map_err(|_| ServiceError::Unexpected("the task of a device's call was aborted"))?
+    tokio::spawn(call.in_current_span())
+        .await
+        .map_err(|_| ServiceError::Unexpected("the task of a device's call was aborted"))?
 }
 
 impl<S: HandlerState> ServerStreamingService<Bytes> for Call<S> {
@@ -139,9 +141,9 @@ impl<S: HandlerState> ServerStreamingService<Bytes> for Call<S> {
         let context = Arc::clone(&self.context);
 
         Box::pin(async move {
-            let handled = run_handler(handler, state, &context, request).await;
+            let outcome = run_handler(handler, state, &context, request).await;
             let to_status = move |error| status::report(&context, &error);
-            match handled {
+            match outcome {
                 Ok(responses) => Ok(Response::new(responses.map_err(to_status).boxed())),
                 Err(CallError::Service(error)) => Err(to_status(error)),
                 Err(CallError::Malformed(status)) => Err(status),

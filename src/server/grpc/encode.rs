@@ -37,12 +37,16 @@ pub(super) fn millis(time: Option<Timestamp>) -> u64 {
 
 /// Encodes a volume's latest compliance report.
 pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
-    let findings = volume.findings.iter().map(|finding| v1::Finding {
-        id: finding.id,
-        method: unlock_method(finding.method).into(),
-        name: finding.name.to_string(),
-        remembered: finding.is_remembered,
-    });
+    let findings = volume
+        .findings
+        .iter()
+        .map(|finding| v1::Finding {
+            id: finding.id,
+            method: unlock_method(finding.method).into(),
+            name: finding.name.to_string(),
+            remembered: finding.is_remembered,
+        })
+        .collect();
 
     v1::VolumeCompliance {
         volume_id: volume.volume.to_string(),
@@ -57,8 +61,9 @@ pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
         recovery_key_ids: volume.recovery_keys.iter().map(ToString::to_string).collect(),
         recovery_keys_complete: volume.recovery_keys_complete,
         stale_tpm_digest: volume.stale_tpm_digest,
-        findings: findings.collect(),
-        // An attacker with the hash can make the volume appear cloned.
+        findings,
+        // The hash is withheld, because an attacker who knows it could make the volume appear
+        // cloned.
         volume_key_hash: 0,
         failure: volume.failure.as_ref().map(|failure| v1::VolumeFailure {
             code: failure.code,

@@ -74,12 +74,20 @@ fn remote_address(request: &Request<Bytes>) -> Option<IpAddr> {
 
 handlers! {
     RenewCertificate(RenewCertificateRequest) => renew;
-    GetRenewalKey(GetRenewalKeyRequest) => renewal_key;
+    GetRenewalKey(GetRenewalKeyRequest) => get_renewal_key;
     CreateAgentCa(CreateAgentCaRequest) => create_agent_ca;
-    ListAgentCas(ListAgentCasRequest) => agent_cas;
+    ListAgentCas(ListAgentCasRequest) => list_agent_cas;
     IssueToken(IssueTokenRequest) => issue_token;
     RevokeToken(RevokeTokenRequest);
-    ListTokens(ListTokensRequest) => tokens;
+    ListTokens(ListTokensRequest) => list_tokens;
+}
+
+/// A parsed request to create an agent CA.
+#[derive(Debug)]
+pub(super) struct AgentCaRequest {
+    id: RequestId,
+    /// The number of the new CA.
+    number: u32,
 }
 
 impl Api {
@@ -99,22 +107,29 @@ impl Api {
     async fn create_agent_ca(
         &self,
         permit: Permit,
-        (id, number): (RequestId, u32),
+        request: AgentCaRequest,
     ) -> Result<v1::CreateAgentCaResponse, ServiceError> {
-        let (ca, position) = self.enrolment.create_agent_ca(&permit, id, number).await?;
+        let (ca, position) =
+            self.enrolment.create_agent_ca(&permit, request.id, request.number).await?;
 
         let ca = Some(encode_ca(ca)?);
         let position = Some(encode::position(position));
         Ok(v1::CreateAgentCaResponse { ca, position })
     }
 
-    async fn agent_cas(
+    async fn list_agent_cas(
         &self,
         permit: Permit,
         (): (),
     ) -> Result<v1::ListAgentCasResponse, ServiceError> {
-        let cas = self.enrolment.agent_cas(&permit).await?.into_iter();
-        Ok(v1::ListAgentCasResponse { cas: cas.map(encode_ca).collect::<Result<_, _>>()? })
+        let cas = self
+            .enrolment
+            .agent_cas(&permit)
+            .await?
+            .into_iter()
+            .map(encode_ca)
+            .collect::<Result<_, _>>()?;
+        Ok(v1::ListAgentCasResponse { cas })
     }
 
     async fn issue_token(
@@ -139,19 +154,19 @@ impl Api {
         })
     }
 
-    async fn tokens(
+    async fn list_tokens(
         &self,
         permit: Permit,
         page: Page<TokenId>,
     ) -> Result<v1::ListTokensResponse, ServiceError> {
         let after = page.after;
         let limit = page.limit();
-        let listed = self
+        let stored_tokens = self
             .context
             .read_linearizable(&permit, move |view| query::tokens(view, after, limit))
             .await?;
 
-        let (tokens, next_page_token) = page.cut(&listed, encode_token, |token| token.id);
+        let (tokens, next_page_token) = page.cut(&stored_tokens, encode_token, |token| token.id);
         Ok(v1::ListTokensResponse { tokens, next_page_token })
     }
 }
@@ -186,14 +201,14 @@ parser!(v1::RenewExpiredCertificateRequest, ExpiredRenewal, |request| {
     })
 });
 
-parser!(v1::CreateAgentCaRequest, (RequestId, u32), |request| {
+parser!(v1::CreateAgentCaRequest, AgentCaRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     if !(1..=limits::MAX_AGENT_CA_NUMBER).contains(&request.number) {
         let problem = format!("must be 1 to {}", limits::MAX_AGENT_CA_NUMBER);
         return Err(FieldError::new("number", problem).into());
     }
 
-    Ok((id, request.number))
+    Ok(AgentCaRequest { id, number: request.number })
 });
 
 parser!(v1::ListAgentCasRequest, (), |_request| Ok(()));

@@ -5,7 +5,7 @@ pub(super) mod sync;
 use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_core::domain::{
-    DeviceId, FieldError, KeyVersion, ProtectorId, RequestId, Text, Timestamp, limits,
+    DeviceId, FieldError, KeyVersion, ProtectorId, RequestId, Sealed, Text, Timestamp, limits,
 };
 use holdfast_proto::v1;
 use holdfast_state::{CommandBody, Escrow, ImportedKey};
@@ -18,14 +18,14 @@ use holdfast_service::{
 };
 
 handlers! {
-    GetEscrowKey(GetEscrowKeyRequest) => escrow_key;
+    GetEscrowKey(GetEscrowKeyRequest) => get_escrow_key;
     EscrowRecoveryKey(EscrowRecoveryKeyRequest) => escrow;
     ImportKeys(ImportKeysRequest) => import;
-    ListMissingImports(ListMissingImportsRequest) => missing_imports;
+    ListMissingImports(ListMissingImportsRequest) => list_missing_imports;
 }
 
 impl Api {
-    async fn escrow_key(
+    async fn get_escrow_key(
         &self,
         permit: Permit,
         (): (),
@@ -46,22 +46,22 @@ impl Api {
         permit: Permit,
         (id, escrow): (RequestId, Escrow),
     ) -> Result<v1::EscrowRecoveryKeyResponse, ServiceError> {
-        let receipt = Some(encode_receipt(self.escrow.escrow(&permit, id, escrow).await?));
-        Ok(v1::EscrowRecoveryKeyResponse { receipt })
+        let receipt = self.escrow.escrow(&permit, id, escrow).await?;
+        Ok(v1::EscrowRecoveryKeyResponse { receipt: Some(encode_receipt(receipt)) })
     }
 
-    async fn missing_imports(
+    async fn list_missing_imports(
         &self,
         permit: Permit,
         ids: Vec<ProtectorId>,
     ) -> Result<v1::ListMissingImportsResponse, ServiceError> {
         let missing = self.escrow.missing_imports(&permit, ids).await?;
 
-        let texts = |ids: &[ProtectorId]| ids.iter().map(ToString::to_string).collect();
+        let to_strings = |ids: &[ProtectorId]| ids.iter().map(ToString::to_string).collect();
         Ok(v1::ListMissingImportsResponse {
-            unknown_ids: texts(&missing.unknown),
-            escrowed_ids: texts(&missing.escrowed),
-            deleted_ids: texts(&missing.deleted),
+            unknown_ids: to_strings(&missing.unknown),
+            escrowed_ids: to_strings(&missing.escrowed),
+            deleted_ids: to_strings(&missing.deleted),
         })
     }
 
@@ -72,35 +72,24 @@ impl Api {
     ) -> Result<v1::ImportKeysResponse, ServiceError> {
         let report = self.escrow.import(&permit, keys, mode).await?;
 
-        let outcomes = report.outcomes.into_iter().map(|outcome| match outcome {
-            ImportOutcome::Stored => v1::ImportOutcome::Taken.into(),
-            ImportOutcome::Duplicate => v1::ImportOutcome::Known.into(),
-            ImportOutcome::Different => v1::ImportOutcome::Different.into(),
-            ImportOutcome::NotCompared => v1::ImportOutcome::NotCompared.into(),
-        });
+        let outcomes = report
+            .outcomes
+            .into_iter()
+            .map(|outcome| match outcome {
+                ImportOutcome::Stored => v1::ImportOutcome::Taken.into(),
+                ImportOutcome::Duplicate => v1::ImportOutcome::Known.into(),
+                ImportOutcome::Different => v1::ImportOutcome::Different.into(),
+                ImportOutcome::NotCompared => v1::ImportOutcome::NotCompared.into(),
+            })
+            .collect();
 
-        let differences = report.differences.into_iter().map(|resolved| {
-            let ResolvedDifference { index, difference, resolution } = resolved;
-            let (resolution, change_id) = match resolution {
-                Resolution::Filled => (v1::ImportResolution::Filled, 0),
-                Resolution::Kept => (v1::ImportResolution::Kept, 0),
-                Resolution::Corrected => (v1::ImportResolution::Corrected, 0),
-                Resolution::Pending(id) => (v1::ImportResolution::Pending, id),
-            };
-            v1::ImportDifference {
-                index: u32::try_from(index).unwrap_or(u32::MAX),
-                field: difference.field.as_str().to_owned(),
-                stored: report.shows_stored.then_some(difference.stored),
-                imported: difference.imported,
-                resolution: resolution.into(),
-                change_id,
-            }
-        });
+        let differences = report
+            .differences
+            .into_iter()
+            .map(|resolved| encode_difference(resolved, report.shows_stored))
+            .collect();
 
-        Ok(v1::ImportKeysResponse {
-            outcomes: outcomes.collect(),
-            differences: differences.collect(),
-        })
+        Ok(v1::ImportKeysResponse { outcomes, differences })
     }
 }
 
@@ -125,7 +114,6 @@ parser!(v1::ImportKeysRequest, (Vec<ImportedKey>, ImportMode), |request| {
         return Err(FieldError::new("keys", problem).into());
     }
 
-    let keys = (0..).zip(request.keys).map(|(index, key)| imported(index, key));
     let mode = match (request.new_only, request.dry_run, request.correct) {
         (true, false, false) => ImportMode::NewOnly,
         (true, ..) => {
@@ -137,7 +125,14 @@ parser!(v1::ImportKeysRequest, (Vec<ImportedKey>, ImportMode), |request| {
         (false, false, true) => ImportMode::Correct,
     };
 
-    Ok((keys.collect::<Result<_, _>>()?, mode))
+    let mut keys = Vec::new();
+    for (index, key) in request.keys.into_iter().enumerate() {
+        let key = decode_imported_key(key).map_err(|error| {
+            FieldError::new(format!("keys[{index}].{}", error.field), error.problem)
+        })?;
+        keys.push(key);
+    }
+    Ok((keys, mode))
 });
 
 parser!(v1::MarkKeyReplacedRequest, ChangeRequest, |request| {
@@ -156,37 +151,31 @@ parser!(v1::ListMissingImportsRequest, Vec<ProtectorId>, |request| {
     Ok(ids.iter().map(|id| decode::id("protector_ids", id)).collect::<Result<_, _>>()?)
 });
 
-fn imported(index: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
-    let read = || {
-        let package =
-            |sealed| decode::sealed("sealed_key_package", sealed, limits::MAX_SEALED_PACKAGE_BYTES);
-        Ok(ImportedKey {
-            device: decode::id("device_id", &key.device_id)?,
-            protector: decode::id("protector_id", &key.protector_id)?,
-            protector_kind: decode::protector_kind("protector_kind", key.protector_kind)?,
-            volume_kind: decode::volume_kind("volume_kind", key.volume_kind)?,
-            key: decode::sealed(
-                "sealed_key",
-                decode::required("sealed_key", key.sealed_key)?,
-                limits::MAX_SEALED_KEY_BYTES,
-            )?,
-            package: key.sealed_key_package.map(package).transpose()?,
-            host_name: decode::name("host_name", key.host_name)?,
-            serial_number: holdfast_core::domain::Text::serial_number(
-                "serial_number",
-                &key.serial_number,
-            )?,
-            created: Timestamp::from_millis(key.created_ms),
-            disclosed: key.disclosed,
-            derived_id: None,
-            source_volume: decode::optional_id("source_volume_id", &key.source_volume_id)?,
-            user: key.user.map(|user| decode::user("user", user)).transpose()?,
-        })
-    };
-
-    read().map_err(|FieldError { field, problem }| {
-        FieldError::new(format!("keys[{index}].{field}"), problem)
+fn decode_imported_key(key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
+    Ok(ImportedKey {
+        device: decode::id("device_id", &key.device_id)?,
+        protector: decode::id("protector_id", &key.protector_id)?,
+        protector_kind: decode::protector_kind("protector_kind", key.protector_kind)?,
+        volume_kind: decode::volume_kind("volume_kind", key.volume_kind)?,
+        key: decode::sealed(
+            "sealed_key",
+            decode::required("sealed_key", key.sealed_key)?,
+            limits::MAX_SEALED_KEY_BYTES,
+        )?,
+        package: key.sealed_key_package.map(decode_package).transpose()?,
+        host_name: decode::name("host_name", key.host_name)?,
+        serial_number: Text::serial_number("serial_number", &key.serial_number)?,
+        created: Timestamp::from_millis(key.created_ms),
+        disclosed: key.disclosed,
+        derived_id: None,
+        source_volume: decode::optional_id("source_volume_id", &key.source_volume_id)?,
+        user: key.user.map(|user| decode::user("user", user)).transpose()?,
     })
+}
+
+/// Decodes an encrypted key package.
+fn decode_package(package: v1::SealedKey) -> Result<Sealed, FieldError> {
+    decode::sealed("sealed_key_package", package, limits::MAX_SEALED_PACKAGE_BYTES)
 }
 
 impl ApiRequest for v1::EscrowRecoveryKeyRequest {
@@ -195,9 +184,6 @@ impl ApiRequest for v1::EscrowRecoveryKeyRequest {
     fn parse(self) -> Result<Self::Parsed, ServiceError> {
         decode::check_device_limits(self.users.len(), 1)?;
         let id = decode::request_id(&self.request_id)?;
-
-        let package =
-            |sealed| decode::sealed("sealed_key_package", sealed, limits::MAX_SEALED_PACKAGE_BYTES);
         let key = decode::required("sealed_key", self.sealed_key)?;
 
         let escrow = Escrow {
@@ -208,7 +194,7 @@ impl ApiRequest for v1::EscrowRecoveryKeyRequest {
             volume_kind: decode::volume_kind("volume_kind", self.volume_kind)?,
             expected_version: KeyVersion::new(self.expected_version),
             key: decode::sealed("sealed_key", key, limits::MAX_SEALED_KEY_BYTES)?,
-            package: self.sealed_key_package.map(package).transpose()?,
+            package: self.sealed_key_package.map(decode_package).transpose()?,
             host_name: Text::host_name("host_name", self.host_name)?,
             users: decode::users("users", self.users)?,
         };
@@ -217,6 +203,26 @@ impl ApiRequest for v1::EscrowRecoveryKeyRequest {
 
     fn device(&self) -> Result<Option<DeviceId>, FieldError> {
         decode::id("device_id", &self.device_id).map(Some)
+    }
+}
+
+/// Encodes a difference between a stored and an imported key, and how it was resolved.
+fn encode_difference(resolved: ResolvedDifference, shows_stored: bool) -> v1::ImportDifference {
+    let ResolvedDifference { index, difference, resolution } = resolved;
+    let (resolution, change_id) = match resolution {
+        Resolution::Filled => (v1::ImportResolution::Filled, 0),
+        Resolution::Kept => (v1::ImportResolution::Kept, 0),
+        Resolution::Corrected => (v1::ImportResolution::Corrected, 0),
+        Resolution::Pending(id) => (v1::ImportResolution::Pending, id),
+    };
+
+    v1::ImportDifference {
+        index: u32::try_from(index).unwrap_or(u32::MAX),
+        field: difference.field.as_str().to_owned(),
+        stored: shows_stored.then_some(difference.stored),
+        imported: difference.imported,
+        resolution: resolution.into(),
+        change_id,
     }
 }
 

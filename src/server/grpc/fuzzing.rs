@@ -10,6 +10,7 @@ pub(crate) use super::recovery::fuzz as recovery;
 
 /// Fuzzes the requests of `AdminService`, `DeviceService` and `SettingsService`.
 pub(crate) fn admin(bytes: &[u8]) -> bool {
+    // The functions in this module use `|` instead of `||`, so that every decoder sees the input.
     super::access::admin::fuzz(bytes)
         | super::cluster::restore::fuzz(bytes)
         | super::access::people::fuzz(bytes)

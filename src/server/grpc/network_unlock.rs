@@ -4,7 +4,7 @@ use holdfast_auth::Permit;
 use holdfast_core::domain::{DeviceId, FieldError, VolumeFailure, VolumeId};
 use holdfast_proto::v1;
 use holdfast_service::{ServiceError, VisibleUnlock};
-use holdfast_state::query::{ListedBinding, UnlockOrders};
+use holdfast_state::query::{BindingOrder, ListedBinding, UnlockOrders};
 use holdfast_state::{CommandBody, NetworkUnlock, Rejection};
 
 use super::api::{Api, handlers};
@@ -67,28 +67,33 @@ parser!(v1::RevokeBindingRequest, ChangeRequest, |request| {
 });
 
 pub(super) fn encode_orders(orders: &UnlockOrders) -> v1::NetworkUnlockOrders {
-    let bindings = orders.bindings.iter().map(|(binding, replace)| v1::BindingOrder {
-        binding_id: binding.key.id.to_string(),
-        volume_id: binding.key.volume.to_string(),
-        status: encode::binding_status(binding.status).into(),
-        cause: binding.cause.to_string(),
-        replace: *replace,
-    });
+    let bindings = orders
+        .bindings
+        .iter()
+        .map(|BindingOrder { binding, is_outdated }| v1::BindingOrder {
+            binding_id: binding.key.id.to_string(),
+            volume_id: binding.key.volume.to_string(),
+            status: encode::binding_status(binding.status).into(),
+            cause: binding.cause.to_string(),
+            replace: *is_outdated,
+        })
+        .collect();
 
     v1::NetworkUnlockOrders {
         allowed: orders.is_allowed,
         server_addresses: orders.servers.iter().map(|server| server.address.to_string()).collect(),
-        bindings: bindings.collect(),
+        bindings,
     }
 }
 
 pub(super) fn encode_overview(visible: &VisibleUnlock) -> v1::DeviceNetworkUnlock {
     let VisibleUnlock { overview, shows_addresses } = visible;
-    let bindings = overview.bindings.iter().map(|listed| encode_binding(listed, *shows_addresses));
+    let bindings =
+        overview.bindings.iter().map(|listed| encode_binding(listed, *shows_addresses)).collect();
 
     v1::DeviceNetworkUnlock {
         refusal: overview.refusal.as_ref().map_or("", Rejection::reason).to_owned(),
-        bindings: bindings.collect(),
+        bindings,
         stopped_unlocking: overview.has_stopped_unlocking(),
         notes: overview.notes(),
     }
@@ -109,7 +114,7 @@ fn encode_binding(listed: &ListedBinding, shows_address: bool) -> v1::NetworkBin
         revoked_at_ms: encode::millis(binding.revoked_at),
         superseded: listed.is_superseded,
         last_answer: binding.last_answer().map(|answer| {
-            let address = answer.address.filter(|_| shows_address);
+            let address = if shows_address { answer.address } else { None };
             v1::UnlockAnswer {
                 at_ms: answer.at.as_millis(),
                 address: address.map(|address| address.to_string()).unwrap_or_default(),

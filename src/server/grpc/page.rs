@@ -15,6 +15,9 @@ use super::{decode, encode};
 /// Bytes of a response message's size limit that are reserved for the fields other than its list of
 /// items.
 const RESERVED_BYTES: usize = 4096;
+/// Number of bytes that are allowed for the protobuf tag of a list item.
+const TAG_BYTES: usize = 2;
+
 /// The remaining size budget, in bytes, for the list items of one response message.
 pub(super) struct MessageBudget {
     left: usize,
@@ -33,8 +36,10 @@ impl MessageBudget {
     pub(super) fn try_add(&mut self, item: &impl Message) -> bool {
         let length = item.encoded_len();
         // Each item is preceded by its tag and length.
-        let bytes = length.saturating_add(prost::length_delimiter_len(length)).saturating_add(2);
+        let bytes =
+            length.saturating_add(prost::length_delimiter_len(length)).saturating_add(TAG_BYTES);
         if bytes > self.left && self.taken > 0 {
+            // Use up the budget, so that no smaller item is accepted after this item was refused.
             self.left = 0;
             return false;
         }
@@ -74,8 +79,8 @@ impl PageCursor for (Grantee, Role) {
     const KIND: u8 = 2;
 
     fn write(&self) -> Vec<u8> {
-        // Role numbers are small. One that did not fit in a byte would be rejected when the token
-        // is decoded.
+        // Every role number fits in a byte. If a number did not fit, it would be written as 0,
+        // which is rejected when the token is decoded.
         let role = u8::try_from(i32::from(encode::role(self.1))).unwrap_or(0);
         [&[role], self.0.to_string().as_bytes()].concat()
     }
@@ -243,11 +248,13 @@ pub(super) fn decode_page_token<P: PageCursor>(token: &str) -> Result<Option<P>,
     }
 
     let bytes = URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
-    let cursor = bytes.split_first().filter(|(kind, _)| **kind == P::KIND);
-    let cursor = cursor.and_then(|(_, bytes)| P::read(bytes));
-
-    let invalid_token = || FieldError::new("page_token", "was not returned by a previous page");
-    cursor.ok_or_else(invalid_token).map(Some)
+    if let Some((&kind, encoding)) = bytes.split_first()
+        && kind == P::KIND
+        && let Some(cursor) = P::read(encoding)
+    {
+        return Ok(Some(cursor));
+    }
+    Err(FieldError::new("page_token", "was not returned by a previous page"))
 }
 
 /// The requested page of a listing.
@@ -280,12 +287,18 @@ impl<P: PageCursor> Page<P> {
         cursor: impl Fn(&T) -> P,
     ) -> (Vec<M>, String) {
         let mut budget = MessageBudget::default();
-        let items = fetched.iter().take(self.size).map(encode);
-        let items: Vec<M> = items.take_while(|item| budget.try_add(item)).collect();
+        let items: Vec<M> = fetched
+            .iter()
+            .take(self.size)
+            .map(encode)
+            .take_while(|item| budget.try_add(item))
+            .collect();
 
-        let last = items.len().checked_sub(1).and_then(|last| fetched.get(last));
-        let last = last.filter(|_| items.len() < fetched.len());
-        (items, last.map(|item| token_after(&cursor(item))).unwrap_or_default())
+        let next_page_token = match fetched.split_at_checked(items.len()) {
+            Some(([.., last], rest)) if !rest.is_empty() => token_after(&cursor(last)),
+            _ => String::new(),
+        };
+        (items, next_page_token)
     }
 }
 

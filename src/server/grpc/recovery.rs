@@ -20,10 +20,10 @@ use holdfast_service::{DisclosedKey, Disclosure, ProposalResult, ServiceError};
 
 handlers! {
     FindKeys(FindKeysRequest) => find;
-    ListKeys(ListKeysRequest) => keys;
+    ListKeys(ListKeysRequest) => list_keys;
     DiscloseKey(DiscloseKeyRequest) => disclose;
-    ListReasons(ListReasonsRequest) => reasons;
-    ListOwnKeys(ListOwnKeysRequest) => own_keys;
+    ListReasons(ListReasonsRequest) => list_reasons;
+    ListOwnKeys(ListOwnKeysRequest) => list_own_keys;
     DiscloseOwnKey(DiscloseOwnKeyRequest) => disclose_own;
 }
 
@@ -34,6 +34,14 @@ pub(in crate::grpc) struct KeyListRequest {
     page: Page<KeyRef>,
 }
 
+/// A parsed request of a user for one of their own keys.
+#[derive(Debug)]
+pub(in crate::grpc) struct OwnKeyRequest {
+    id: RequestId,
+    protector: ProtectorId,
+    reason: Reason,
+}
+
 impl Api {
     async fn find(
         &self,
@@ -42,36 +50,44 @@ impl Api {
     ) -> Result<v1::FindKeysResponse, ServiceError> {
         let search =
             if let CommandBody::FindKeys(search) = &find { search.key_id_query() } else { None };
-        let mut response = encode_found(&self.context.propose(&permit, id, find).await?)?;
-        let Some(search) = search.filter(|_| response.keys.is_empty()) else { return Ok(response) };
+        let answer = self.context.propose(&permit, id, find).await?;
+        let mut response = encode_found(&answer)?;
+        let Some(search) = search else { return Ok(response) };
+        if !response.keys.is_empty() {
+            return Ok(response);
+        }
 
         let missing = self.recovery.missing_keys(&permit, search.clone()).await?;
         response.missing = missing.iter().map(encode::missing_key).collect();
         response.deleted =
             self.context.deleted_keys(&permit, &search)?.iter().map(encode_deleted_key).collect();
 
-        // An id that a device has reported, or that was deleted, was not misheard.
+        // Suggest similar ids only if this id is unknown. An id that a device has reported, or
+        // whose key was deleted, was entered correctly.
         if let FindQuery::Prefix(prefix) = search
             && missing.is_empty()
             && response.deleted.is_empty()
         {
-            let others = self.recovery.sound_alike(&permit, prefix).await?;
+            let others = self.recovery.find_sound_alike_prefixes(&permit, prefix).await?;
             response.sound_alike = others.iter().map(ToString::to_string).collect();
         }
 
         Ok(response)
     }
 
-    async fn keys(
+    async fn list_keys(
         &self,
         permit: Permit,
-        KeyListRequest { device, volume, page }: KeyListRequest,
+        request: KeyListRequest,
     ) -> Result<v1::ListKeysResponse, ServiceError> {
-        let history = self.recovery.key_history(&permit, device, volume, page.after, page.limit());
-        let history = history.await?;
+        let KeyListRequest { device, volume, page } = request;
+        let history =
+            self.recovery.key_history(&permit, device, volume, page.after, page.limit()).await?;
 
-        let cursor = |key: &KeySummary| KeyRef { protector: key.protector, version: key.version };
-        let (keys, next_page_token) = page.cut(&history, encode::key_summary, cursor);
+        let (keys, next_page_token) = page.cut(&history, encode::key_summary, |key| KeyRef {
+            protector: key.protector,
+            version: key.version,
+        });
         Ok(v1::ListKeysResponse { keys, next_page_token })
     }
 
@@ -80,26 +96,27 @@ impl Api {
         permit: Permit,
         (id, disclose): (RequestId, Disclose),
     ) -> Result<v1::DiscloseKeyResponse, ServiceError> {
-        encode(&self.recovery.disclose(&permit, id, disclose).await?, encode::key_summary)
+        let disclosure = self.recovery.disclose(&permit, id, disclose).await?;
+        encode_disclosure(&disclosure, encode::key_summary)
     }
 
-    async fn own_keys(
+    async fn list_own_keys(
         &self,
         permit: Permit,
         (): (),
     ) -> Result<v1::ListOwnKeysResponse, ServiceError> {
         let keys = self.recovery.own_keys(&permit).await?;
-        Ok(v1::ListOwnKeysResponse { keys: keys.iter().map(own_key).collect() })
+        Ok(v1::ListOwnKeysResponse { keys: keys.iter().map(encode_own_key).collect() })
     }
 
     async fn disclose_own(
         &self,
         permit: Permit,
-        (id, request): (RequestId, (ProtectorId, Reason)),
+        request: OwnKeyRequest,
     ) -> Result<v1::DiscloseOwnKeyResponse, ServiceError> {
-        let (protector, reason) = request;
+        let OwnKeyRequest { id, protector, reason } = request;
         let disclosure = self.recovery.disclose_own(&permit, id, protector, reason).await?;
-        let encoded = encode(&disclosure, own_key)?;
+        let encoded = encode_disclosure(&disclosure, encode_own_key)?;
         Ok(v1::DiscloseOwnKeyResponse {
             recovery_key: encoded.recovery_key,
             key: encoded.key,
@@ -112,13 +129,20 @@ impl Api {
         })
     }
 
-    async fn reasons(&self, _: Permit, (): ()) -> Result<v1::ListReasonsResponse, ServiceError> {
-        let reasons = REASONS.iter().map(|reason| v1::ReasonCode {
-            code: reason.code.to_owned(),
-            title: reason.title.to_owned(),
-            text_required: reason.text_required,
-        });
-        Ok(v1::ListReasonsResponse { reasons: reasons.collect() })
+    async fn list_reasons(
+        &self,
+        _: Permit,
+        (): (),
+    ) -> Result<v1::ListReasonsResponse, ServiceError> {
+        let reasons = REASONS
+            .iter()
+            .map(|reason| v1::ReasonCode {
+                code: reason.code.to_owned(),
+                title: reason.title.to_owned(),
+                text_required: reason.text_required,
+            })
+            .collect();
+        Ok(v1::ListReasonsResponse { reasons })
     }
 }
 
@@ -168,10 +192,11 @@ impl ApiRequest for v1::DiscloseKeyRequest {
 
 parser!(v1::ListOwnKeysRequest, (), |_request| Ok(()));
 
-parser!(v1::DiscloseOwnKeyRequest, (RequestId, (ProtectorId, Reason)), |request| {
+parser!(v1::DiscloseOwnKeyRequest, OwnKeyRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let protector = decode::id("protector_id", &request.protector_id)?;
-    Ok((id, (protector, decode::reason(request.reason)?)))
+    let reason = decode::reason(request.reason)?;
+    Ok(OwnKeyRequest { id, protector, reason })
 });
 
 impl ApiRequest for v1::ListReasonsRequest {
@@ -196,8 +221,11 @@ pub(super) fn encode_found(answer: &ProposalResult) -> Result<v1::FindKeysRespon
     // The devices are few and small, so they always fit.
     let devices =
         devices.iter().map(encode_match).filter(|device| budget.try_add(device)).collect();
-    let keys = matching_keys.iter().map(encode::key_summary);
-    let keys: Vec<_> = keys.take_while(|key| budget.try_add(key)).collect();
+    let keys: Vec<_> = matching_keys
+        .iter()
+        .map(encode::key_summary)
+        .take_while(|key| budget.try_add(key))
+        .collect();
 
     Ok(v1::FindKeysResponse {
         truncated: *truncated || keys.len() < matching_keys.len(),
@@ -221,40 +249,54 @@ fn encode_match(matched: &DeviceMatch) -> v1::DeviceMatch {
     }
 }
 
-/// Encodes a key's metadata for self-service. The device's users are omitted, because the caller
-/// must not see the others.
-fn own_key(key: &KeySummary) -> v1::KeySummary {
+/// Encodes a key's metadata for self-service. The list of the device's users is omitted, because
+/// the caller must not see the other users.
+fn encode_own_key(key: &KeySummary) -> v1::KeySummary {
     v1::KeySummary { users: Vec::new(), ..encode::key_summary(key) }
 }
 
 /// Encodes a disclosure, using `summary` for the metadata of each key.
-fn encode(
+fn encode_disclosure(
     disclosure: &Disclosure,
     summary: fn(&KeySummary) -> v1::KeySummary,
 ) -> Result<v1::DiscloseKeyResponse, ServiceError> {
-    let text = |key: &Secret| {
-        let text = std::str::from_utf8(key.expose_secret()).map(str::to_owned);
-        text.map_err(|_| ServiceError::Unexpected("a recovery key is no text"))
-    };
-    let other = |other: &DisclosedKey| {
-        text(&other.recovery_key).map(|recovery_key| v1::DisclosedKey {
-            recovery_key,
-            key: Some(summary(&other.key)),
-            audit: Some(encode::audit_head(&other.audit)),
-            malformed: other.malformed,
-        })
-    };
+    let recovery_key = key_text(&disclosure.recovery_key)?;
+    let other_keys = disclosure
+        .other_keys
+        .iter()
+        .map(|other| encode_other_key(other, summary))
+        .collect::<Result<_, _>>()?;
 
     let package = disclosure.package.as_ref().map(|package| package.expose_secret());
     Ok(v1::DiscloseKeyResponse {
-        recovery_key: text(&disclosure.recovery_key)?,
+        recovery_key,
         key_package: Bytes::copy_from_slice(package.unwrap_or_default()),
         key: Some(summary(&disclosure.key)),
         audit: Some(encode::audit_head(&disclosure.audit)),
         position: Some(encode::position(disclosure.position)),
         malformed: disclosure.malformed,
         repeated: disclosure.repeated,
-        other_keys: disclosure.other_keys.iter().map(other).collect::<Result<_, _>>()?,
+        other_keys,
         omitted_volumes: disclosure.omitted.iter().map(ToString::to_string).collect(),
     })
+}
+
+/// Encodes a key that is disclosed together with the requested one.
+fn encode_other_key(
+    other: &DisclosedKey,
+    summary: fn(&KeySummary) -> v1::KeySummary,
+) -> Result<v1::DisclosedKey, ServiceError> {
+    Ok(v1::DisclosedKey {
+        recovery_key: key_text(&other.recovery_key)?,
+        key: Some(summary(&other.key)),
+        audit: Some(encode::audit_head(&other.audit)),
+        malformed: other.malformed,
+    })
+}
+
+/// Returns a recovery key as text.
+fn key_text(key: &Secret) -> Result<String, ServiceError> {
+    std::str::from_utf8(key.expose_secret())
+        .map(str::to_owned)
+        .map_err(|_| ServiceError::Unexpected("a recovery key is no text"))
 }

@@ -90,26 +90,26 @@ pub fn routes(services: Services) -> Routes {
         tester,
     } = services;
 
-    let shared = || Arc::clone(&context);
-    let keys = || Arc::clone(&sealing);
+    let clone_context = || Arc::clone(&context);
+    let clone_sealing = || Arc::clone(&sealing);
     let node_ca = authorities.node();
     let trusted = Authorities::clone(&authorities);
 
     let api = Api {
         authorities: Arc::clone(&authorities),
         renewals,
-        authorizer: RequestAuthorizer::new(shared(), authorities),
-        context: shared(),
-        sealing: keys(),
+        authorizer: RequestAuthorizer::new(clone_context(), authorities),
+        context: clone_context(),
+        sealing: clone_sealing(),
         reserved_paths,
-        escrow: EscrowService::new(shared(), keys(), signer.clone()),
-        recovery: KeyDisclosureService::new(shared(), keys()),
-        network_unlock: NetworkUnlockService::new(shared(), keys()),
-        audit: AuditService::new(shared(), signer),
-        backup: Arc::new(BackupService::new(shared(), keys())),
-        enrolment: EnrolmentService::new(shared(), keys()),
-        root_key: RootKeyService::new(shared(), keys(), trusted),
-        cluster: ClusterService::new(shared(), keys(), node_ca),
+        escrow: EscrowService::new(clone_context(), clone_sealing(), signer.clone()),
+        recovery: KeyDisclosureService::new(clone_context(), clone_sealing()),
+        network_unlock: NetworkUnlockService::new(clone_context(), clone_sealing()),
+        audit: AuditService::new(clone_context(), signer),
+        backup: Arc::new(BackupService::new(clone_context(), clone_sealing())),
+        enrolment: EnrolmentService::new(clone_context(), clone_sealing()),
+        root_key: RootKeyService::new(clone_context(), clone_sealing(), trusted),
+        cluster: ClusterService::new(clone_context(), clone_sealing(), node_ca),
         reports,
         public_addresses,
         logins,

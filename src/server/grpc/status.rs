@@ -76,8 +76,9 @@ impl StatusBuilder {
     }
 
     fn into_status(mut self) -> Status {
-        let metadata = self.metadata.into_iter().map(|(key, value)| (key.to_owned(), value));
-        self.details.set_error_info(self.reason, DOMAIN, metadata.collect::<Metadata>());
+        let metadata: Metadata =
+            self.metadata.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+        self.details.set_error_info(self.reason, DOMAIN, metadata);
         Status::with_error_details(self.code, self.message, self.details)
     }
 }
@@ -142,13 +143,13 @@ pub(super) fn incomplete() -> Status {
 }
 
 fn map_pending_change(change: &holdfast_state::Held, error: &ServiceError) -> StatusBuilder {
+    let replaced = change.replaced.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
+    let time_key = if change.needs_approval { "expires_ms" } else { "effective_ms" };
+
     StatusBuilder::precondition("CHANGE_PENDING", "change", error)
         .with("change_id", change.id)
-        .with("replaced", change.replaced.iter().map(u64::to_string).collect::<Vec<_>>().join(","))
-        .with(
-            if change.needs_approval { "expires_ms" } else { "effective_ms" },
-            change.effective_at,
-        )
+        .with("replaced", replaced)
+        .with(time_key, change.effective_at)
 }
 
 fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
@@ -197,7 +198,8 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
         ServiceError::Sealed(_) => {
             StatusBuilder::new(Code::Unavailable, "SEALED", error).retry(LONG_RETRY_DELAY)
         }
-        // The signed and the conflicting local values are only for the log and for operators.
+        // Use a fixed message, because the error contains the signed and the conflicting local
+        // values, which are meant only for the log and for operators.
         ServiceError::ChainConflict(_) => StatusBuilder::new(
             Code::Unavailable,
             "AUDIT_CHAIN_CONFLICT",

@@ -1,5 +1,6 @@
-//! The mail to people who have lost a role or their access, and to the administrators whom the root
-//! key may have replaced. One administrator can remove the others, but not without their knowledge.
+//! The mail to people who have lost a role or their access, and to the existing administrators when
+//! the root key appoints a new one. One administrator can remove the others, but not without their
+//! knowledge.
 
 use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, Detail, Role};
 use holdfast_core::wording::time;
@@ -31,9 +32,10 @@ pub(super) async fn compose(
     let grantee_details =
         [Detail::Grantee, Detail::GranteeLogin, Detail::GranteeGroup, Detail::Identity];
     let wording = context.wording(record)?;
-    let grantee =
-        grantee_details.into_iter().find_map(|detail| wording.detail(&record.details, detail));
-    let grantee = grantee.unwrap_or_default();
+    let grantee = grantee_details
+        .into_iter()
+        .find_map(|detail| wording.detail(&record.details, detail))
+        .unwrap_or_default();
 
     let (subject, people) = if is_appointment(record) {
         let subject = "The root key has approved a new administrator of Holdfast".to_owned();
@@ -53,7 +55,7 @@ pub(super) async fn compose(
         time(record.time.as_millis())
     );
 
-    address(mailer, context, record, &Notice { subject, body }, &people).await
+    address_notice(mailer, context, record, &Notice { subject, body }, &people).await
 }
 
 /// The subject and the body of the mail to the people whom a record concerns.
@@ -62,17 +64,19 @@ struct Notice {
     body: String,
 }
 
-/// Addresses the mail to the people's own addresses. If it concerns administrators, the entered
-/// addresses get a copy, because a removed administrator may have no other known address.
-async fn address(
+/// Addresses the mail to the people's own addresses. If the mail concerns administrators, the
+/// addresses in `mail.administrators` get a copy, because a removed administrator may have no other
+/// known address.
+async fn address_notice(
     mailer: &Mailer,
     context: &Context,
     record: &AuditRecord,
-    Notice { subject, body }: &Notice,
+    notice: &Notice,
     people: &[Actor],
 ) -> Result<Vec<Mail>, ServiceError> {
-    let personal = mailer.addresses.of_people(context, people).await?;
-    let mut mails = Mail::for_each(subject, body, personal.into_iter().flatten());
+    let Notice { subject, body } = notice;
+    let personal_addresses = mailer.addresses.of_people(context, people).await?;
+    let mut mails = Mail::for_each(subject, body, personal_addresses.into_iter().flatten());
 
     let mut entered = mailer.addresses.entered.clone();
     entered.retain(|address| mails.iter().all(|mail| mail.to != *address));

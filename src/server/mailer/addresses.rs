@@ -1,8 +1,8 @@
 //! The mail addresses of people.
 //!
-//! Administrators have the entered addresses, and other people have their address in Active
-//! Directory. The templates in the settings are the fallback of both. An address is only for
-//! delivery, and never identifies anybody.
+//! Mail for administrators goes to the addresses in `mail.administrators`, and mail for other
+//! people goes to their address in Active Directory. In both cases the templates in the settings
+//! are the fallback. An address is used only for delivery, and never identifies anybody.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,10 +34,12 @@ pub(crate) struct AddressBook {
 impl AddressBook {
     /// Creates an address book that does not ask the directory.
     pub(super) fn new(templates: &BTreeMap<String, String>, entered: &[Address]) -> Self {
-        let templates =
-            templates.iter().map(|(domain, rule)| (domain.to_ascii_lowercase(), rule.clone()));
+        let templates = templates
+            .iter()
+            .map(|(domain, rule)| (domain.to_ascii_lowercase(), rule.clone()))
+            .collect();
         let entered = entered.iter().cloned().map(Mailbox::from).collect();
-        Self { templates: templates.collect(), entered, directory: None }
+        Self { templates, entered, directory: None }
     }
 
     /// Creates the address book of these settings.
@@ -49,8 +51,9 @@ impl AddressBook {
         Ok(Self { directory, ..Self::new(&settings.table("mail.addresses"), &entered) })
     }
 
-    /// Returns the distinct addresses of the administrators' mail, which the test mail uses too.
-    /// They need neither a quorum nor the directory, because the mail may be about those.
+    /// Returns the distinct addresses for the administrators' mail, including the test mail. The
+    /// lookup needs neither a quorum nor the directory, because the mail may report that one of
+    /// these has failed.
     pub(crate) async fn of_administrators(
         &self,
         context: &Context,
@@ -58,7 +61,7 @@ impl AddressBook {
         let mut addresses = self.entered.clone();
         if addresses.is_empty() {
             for administrator in context.administrators().await? {
-                addresses.extend(self.by_template(context, &administrator)?);
+                addresses.extend(self.address_by_template(context, &administrator)?);
             }
         }
 
@@ -67,7 +70,8 @@ impl AddressBook {
         Ok(addresses)
     }
 
-    /// Returns the addresses at which each person gets the mail that their role causes.
+    /// Returns, for each person, the addresses that receive the mail which the person gets because
+    /// of their role.
     pub(crate) async fn of_staff(
         &self,
         context: &Context,
@@ -80,18 +84,19 @@ impl AddressBook {
             }
         }
 
-        let personal = self.of_people(context, &others).await?;
-        let personal: BTreeMap<_, _> = others.iter().zip(personal).collect();
+        let own_addresses = self.of_people(context, &others).await?;
+        let own_address_of: BTreeMap<_, _> = others.iter().zip(own_addresses).collect();
 
         let mut addresses = Vec::new();
         for person in people {
-            addresses.push(match personal.get(person) {
-                Some(address) => Vec::from_iter(address.clone()),
-                None if self.entered.is_empty() => {
-                    Vec::from_iter(self.by_template(context, person)?)
-                }
-                None => self.entered.clone(),
-            });
+            let mailboxes = if let Some(address) = own_address_of.get(person) {
+                address.as_slice().to_vec()
+            } else if self.entered.is_empty() {
+                self.address_by_template(context, person)?.into_iter().collect()
+            } else {
+                self.entered.clone()
+            };
+            addresses.push(mailboxes);
         }
 
         Ok(addresses)
@@ -115,15 +120,17 @@ impl AddressBook {
         }
 
         let names: Vec<_> = sids.values().map(|sid| PrincipalName::Typed(sid.subject())).collect();
-        let listed = self.in_directory(&names).await;
-        let listed: BTreeMap<_, _> = sids.keys().copied().zip(listed).collect();
+        let directory_addresses = self.look_up_in_directory(&names).await;
+        let directory_address_of: BTreeMap<_, _> =
+            sids.keys().copied().zip(directory_addresses).collect();
 
         let mut addresses = Vec::new();
         for person in people {
-            addresses.push(match listed.get(person).cloned().flatten() {
-                None => self.by_template(context, person)?,
-                address => address,
-            });
+            let address = match directory_address_of.get(person) {
+                Some(Some(address)) => Some(address.clone()),
+                _ => self.address_by_template(context, person)?,
+            };
+            addresses.push(address);
         }
 
         Ok(addresses)
@@ -133,10 +140,11 @@ impl AddressBook {
     pub(super) async fn of_users(&self, users: &[User], domains: &UserDomains) -> Vec<Mailbox> {
         let names: Vec<_> =
             users.iter().map(|user| PrincipalName::Reported(user, domains)).collect();
-        let listed = self.in_directory(&names).await;
+        let directory_addresses = self.look_up_in_directory(&names).await;
 
-        let addresses = users.iter().zip(listed);
-        addresses
+        users
+            .iter()
+            .zip(directory_addresses)
             .filter_map(|(user, listed_address)| {
                 listed_address.or_else(|| self.address(user, domains))
             })
@@ -144,10 +152,15 @@ impl AddressBook {
     }
 
     /// Returns the `mail` attribute of each name. No address is known while the directory is down.
-    async fn in_directory(&self, names: &[PrincipalName<'_>]) -> Vec<Option<Mailbox>> {
+    async fn look_up_in_directory(&self, names: &[PrincipalName<'_>]) -> Vec<Option<Mailbox>> {
         let unknown = vec![None; names.len()];
-        let directory = self.directory.as_ref().and_then(|current| current.borrow().clone());
-        let Some(directory) = directory.filter(|_| !names.is_empty()) else { return unknown };
+        if names.is_empty() {
+            return unknown;
+        }
+        let Some(directory) = self.directory.as_ref().and_then(|current| current.borrow().clone())
+        else {
+            return unknown;
+        };
 
         let principals = match directory.look_up(PrincipalKind::Person, names).await {
             Ok(principals) => principals,
@@ -161,53 +174,65 @@ impl AddressBook {
             }
         };
 
-        let values = principals.into_iter().map(|principal| principal?.mail);
-        values.map(|value| Some(value?.trim().parse::<Address>().ok()?.into())).collect()
+        principals
+            .into_iter()
+            .map(|principal| {
+                let address: Address = principal?.mail?.trim().parse().ok()?;
+                Some(address.into())
+            })
+            .collect()
     }
 
-    /// Returns the address template of the user's domain under any of its names. A name that
-    /// matches several templates may belong to several people, and has none.
-    fn template(&self, user: &User, domains: &UserDomains) -> Option<&String> {
-        self.templates.get(&user.domain().to_ascii_lowercase()).or_else(|| {
-            let mut matching = self.templates.iter().filter(|(domain, _)| {
-                let named = User::new(domain.as_str(), user.name());
-                named.is_ok_and(|named| domains.is_same_person(&named, user))
-            });
-            let (_, first) = matching.next()?;
-            matching.all(|(_, other)| other == first).then_some(first)
-        })
+    /// Returns the address template for the user's domain, under any name of that domain. If
+    /// several different templates match, returns `None`, because the name may then belong to
+    /// several people.
+    fn find_template(&self, user: &User, domains: &UserDomains) -> Option<&String> {
+        if let Some(template) = self.templates.get(&user.domain().to_ascii_lowercase()) {
+            return Some(template);
+        }
+
+        let mut candidates = self.templates.iter().filter(|(domain, _)| {
+            User::new(domain.as_str(), user.name())
+                .is_ok_and(|alias| domains.is_same_person(&alias, user))
+        });
+        let (_, first) = candidates.next()?;
+        candidates.all(|(_, other)| other == first).then_some(first)
     }
 
     /// Returns a user's address by template. Returns `None` if their domain has none, or their name
     /// cannot be part of an address.
     pub(super) fn address(&self, user: &User, domains: &UserDomains) -> Option<Mailbox> {
-        let rule = self.template(user, domains)?;
+        let rule = self.find_template(user, domains)?;
 
-        // The device chooses the name. Quotes, brackets and `+` would let it put text into the
-        // header, and with `%` or `!` mail servers route to another domain.
-        let is_plain =
-            |c: char| c.is_alphanumeric() || ".-_'&$".contains(c) || c == '@' && !rule.contains(c);
+        // Allow only plain characters, because the device chooses the name. Quotes, brackets and
+        // `+` would let the device put text into the mail's header, and `%` or `!` would make mail
+        // servers route the mail to another domain.
         let name = user.name();
-        let is_usable = name.len() <= MAX_ACCOUNT_BYTES && name.chars().all(is_plain);
-        let address = rule.replace(NAME_PLACEHOLDER, name).parse().ok().filter(|_| is_usable);
-
-        if address.is_none() {
-            tracing::warn!(
-                domain = user.domain(),
-                name,
-                event = "mail.invalid_account_name",
-                "an account name yields no valid mail address: this user is not notified of a \
-                 disclosure"
-            );
+        let allows_at_sign = !rule.contains('@');
+        let is_plain = name
+            .chars()
+            .all(|c| c.is_alphanumeric() || ".-_'&$".contains(c) || (c == '@' && allows_at_sign));
+        if name.len() <= MAX_ACCOUNT_BYTES
+            && is_plain
+            && let Ok(address) = rule.replace(NAME_PLACEHOLDER, name).parse()
+        {
+            return Some(address);
         }
 
-        address
+        tracing::warn!(
+            domain = user.domain(),
+            name,
+            event = "mail.invalid_account_name",
+            "an account name yields no valid mail address: this user is not notified of a \
+                     disclosure"
+        );
+        None
     }
 
-    /// Returns a person's address by template: that of an account of their login,
-    /// or of a certificate named `name@domain`. A certificate with a bare name, such as `admin`,
-    /// has none, because the mailbox of that name may be another person's.
-    fn by_template(
+    /// Returns a person's address by template. The name comes from an account of the person's
+    /// login, or from a certificate named `name@domain`. A certificate with a bare name, such as
+    /// `admin`, yields no address, because the mailbox of that name may belong to another person.
+    fn address_by_template(
         &self,
         context: &Context,
         actor: &Actor,
@@ -216,25 +241,32 @@ impl AddressBook {
         let mut names = Vec::<User>::new();
         for credential in query::credentials_of(store, actor)?.iter().rev() {
             if let Actor::Operator(name) = credential {
-                let user = name.as_str().parse::<User>().ok();
-                names.extend(user.filter(|user| !user.domain().is_empty()));
+                if let Ok(user) = name.as_str().parse::<User>()
+                    && !user.domain().is_empty()
+                {
+                    names.push(user);
+                }
             } else if let Some(login) = query::known_login(store, credential)? {
                 names.extend(login.accounts);
-                names.extend(login.account_name.as_str().parse::<User>().ok());
+                if let Ok(user) = login.account_name.as_str().parse::<User>() {
+                    names.push(user);
+                }
             }
         }
 
         let domains = context.mail_domains()?;
-        let by_mail_domain = |user: &User| {
-            let domain_rule = format!("{NAME_PLACEHOLDER}@{}", user.domain());
-            let (domain, _) =
-                self.templates.iter().find(|(_, rule)| rule.eq_ignore_ascii_case(&domain_rule))?;
-            self.address(&User::new(domain.as_str(), user.name()).ok()?, &domains)
-        };
+        Ok(names.iter().find_map(|user| {
+            self.address(user, &domains).or_else(|| self.address_by_mail_domain(user, &domains))
+        }))
+    }
 
-        Ok(names
-            .iter()
-            .find_map(|user| self.address(user, &domains).or_else(|| by_mail_domain(user))))
+    /// Returns the address of a user whose domain is the mail domain of a template.
+    fn address_by_mail_domain(&self, user: &User, domains: &UserDomains) -> Option<Mailbox> {
+        let domain_rule = format!("{NAME_PLACEHOLDER}@{}", user.domain());
+        let (domain, _) =
+            self.templates.iter().find(|(_, rule)| rule.eq_ignore_ascii_case(&domain_rule))?;
+        let account = User::new(domain.as_str(), user.name()).ok()?;
+        self.address(&account, domains)
     }
 }
 

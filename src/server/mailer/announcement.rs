@@ -19,36 +19,33 @@ pub(crate) struct Announcement<'a> {
 }
 
 impl Mailer {
-    /// Composes the mail to the administrators about these `setting-change` records. It is
-    /// followed by the mail about sensitive changes and removals that is unsent according to
-    /// `progress`, so that switching mail off does not hide what was done just before.
+    /// Composes the mail to the administrators about these `setting-change` records. Also adds the
+    /// mail about sensitive changes and removals that is still unsent according to `progress`.
+    /// Otherwise, switching mail off would hide what was done just before.
     pub(crate) async fn announcement(
         &self,
         context: &Context,
         records: &[AuditRecord],
         progress: &Forwarded,
     ) -> Result<Announcement<'_>, ServiceError> {
-        let describe = |record: &AuditRecord| {
-            let caller = author(record);
-            let change = Wording::default().event(record);
-            format!("{change}\n  by {caller}, {}\n", time(record.time.as_millis()))
-        };
         let body = format!(
             "{SUBJECT}.\nThis mail has the old settings. Later ones may not reach you.\n\n{}\n\
              If you did not expect this, check `holdfast settings history`.\n",
-            records.iter().map(describe).collect::<String>()
+            records.iter().map(describe_change).collect::<String>()
         );
         let mut unsent = self.address_to_administrators(context, SUBJECT, &body).await?;
 
-        // The log is read after the administrators, so that one who is removed meanwhile gets mail.
+        // Read the log only after looking up the administrators. An administrator who is removed in
+        // between is then still notified, because the log already has the removal.
         let end = StateMeta::load(context.consensus().state_store())?.audit.sequence;
-        let mut read =
+        let mut last_read =
             progress.mail_pending.first().map_or(progress.mail, |first| first.saturating_sub(1));
         let mut changes = None;
-        // The position is 0 until the delivery has begun, and earlier records get no mail.
-        while (1..end).contains(&read) {
-            let page = context.records_after(read).await?;
-            read = page.last().map_or(end, |last| last.sequence);
+        // The position is 0 until mail delivery has begun. Records from before that point get no mail.
+        let has_delivery_begun = last_read > 0;
+        while has_delivery_begun && last_read < end {
+            let page = context.records_after(last_read).await?;
+            last_read = page.last().map_or(end, |last| last.sequence);
 
             for record in &page {
                 let is_unsent = record.sequence > progress.mail
@@ -69,31 +66,41 @@ impl Mailer {
     }
 }
 
+/// Describes a change of a setting, with its author and time.
+fn describe_change(record: &AuditRecord) -> String {
+    let caller = author(record);
+    let change = Wording::default().event(record);
+    format!("{change}\n  by {caller}, {}\n", time(record.time.as_millis()))
+}
+
 impl Announcement<'_> {
     /// Makes one attempt for each unsent mail. Returns the reason if another attempt is needed.
     ///
     /// # Errors
     /// Fails if a mail is undelivered and no further attempt can help.
     pub(crate) async fn send(&mut self) -> Result<Option<MailError>, MailError> {
-        let mut temporary = None;
+        let mut temporary_error = None;
         for mail in std::mem::take(&mut self.unsent) {
             match self.mailer.send(&mail).await {
                 Ok(()) => {}
                 Err(SendError::Rejected(error)) => self.refusal = Some(error),
-                // Retries with a password that has been replaced would lock the account.
+                // A permanent error without a session usually means that the password was replaced.
+                // Give up, because retries with the old password would lock the account.
                 Err(SendError::Unavailable(MailError::Server(error))) if error.is_permanent() => {
                     return Err(error.into());
                 }
                 Err(SendError::Deferred(error) | SendError::Unavailable(error)) => {
                     self.unsent.push(mail);
-                    temporary = Some(error);
+                    temporary_error = Some(error);
                 }
             }
         }
 
-        match self.refusal.take_if(|_| temporary.is_none()) {
-            Some(refusal) => Err(refusal),
-            None => Ok(temporary),
+        if temporary_error.is_none()
+            && let Some(refusal) = self.refusal.take()
+        {
+            return Err(refusal);
         }
+        Ok(temporary_error)
     }
 }

@@ -31,18 +31,17 @@ pub(super) struct RateLimiter {
 
 impl RateLimiter {
     /// Counts a request. Returns how many more are mailed after it, or `None` if it is not mailed.
-    fn admit(&mut self, kind: RequestKind, requester: &Actor, at: Timestamp) -> Option<u32> {
+    fn admit(&mut self, kind: RequestKind, requester: &Actor, now: Timestamp) -> Option<u32> {
         self.windows
-            .retain(|_, window| at.as_millis().abs_diff(window.start.as_millis()) < HOUR_MS);
+            .retain(|_, window| now.as_millis().abs_diff(window.start.as_millis()) < HOUR_MS);
 
-        let person = requester.is_operator().then(|| requester.clone());
-        let limit = if person.is_some() {
-            MAX_PERSON_REQUESTS_PER_HOUR
+        let (person, limit) = if requester.is_operator() {
+            (Some(requester.clone()), MAX_PERSON_REQUESTS_PER_HOUR)
         } else {
-            MAX_DEVICE_REQUESTS_PER_HOUR
+            (None, MAX_DEVICE_REQUESTS_PER_HOUR)
         };
 
-        let window = self.windows.entry((kind, person)).or_insert(Window { start: at, count: 0 });
+        let window = self.windows.entry((kind, person)).or_insert(Window { start: now, count: 0 });
         window.count = window.count.saturating_add(1);
         limit.checked_sub(window.count)
     }
@@ -63,7 +62,7 @@ pub(super) async fn compose(
     };
 
     let settings = query::settings(context.consensus().state_store(), &[SettingGroup::Portal])?;
-    let (subject, mut body) = text(&request, record, settings.get("portal.url"));
+    let (subject, mut body) = format_subject_and_body(&request, record, settings.get("portal.url"));
     if remaining == 0 {
         body.push_str(
             "\nFor up to an hour, further requests like this one are only in the inbox.\n",
@@ -75,7 +74,11 @@ pub(super) async fn compose(
 }
 
 /// Returns the subject and the body. `portal` is the portal's URL, if it has one.
-fn text(request: &Request, record: &AuditRecord, portal: Option<&str>) -> (&'static str, String) {
+fn format_subject_and_body(
+    request: &Request,
+    record: &AuditRecord,
+    portal: Option<&str>,
+) -> (&'static str, String) {
     let (subject, effect) = match request.kind {
         RequestKind::Key => (
             "A request for a recovery key waits for your decision",

@@ -16,7 +16,7 @@ use super::outbox::{MailId, Outbox};
 use super::{
     Mail, MailError, Mailer, SendError, access, is_disclosure, primary_user, unlock_change,
 };
-use holdfast_service::{Context, ServiceError};
+use holdfast_service::{Context, MailProgress, ServiceError};
 
 /// Maximum time for which one step of mail delivery waits for the mail server.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,7 +33,8 @@ pub(crate) struct Delivery {
     mailer: Arc<Mailer>,
     outbox: Outbox<Mail>,
     limiter: RateLimiter,
-    /// The sensitive changes whose mail waits for further ones. It has a place in the outbox.
+    /// The sensitive changes whose mail is held back in case more changes follow. A place in the
+    /// outbox is reserved for that mail.
     digest: Option<Digest>,
     sending: JoinSet<Attempt>,
     /// Sequence number of the last audit record that was processed: its mail, if any, is in the
@@ -50,7 +51,7 @@ impl Delivery {
         context: &Context,
         mailer: &Arc<Mailer>,
     ) -> Result<Self, ServiceError> {
-        let (read, pending) = context.mail_progress().await?;
+        let MailProgress { read, pending } = context.mail_progress().await?;
 
         let mailer = Arc::clone(mailer);
         let outbox = Outbox::new();
@@ -85,14 +86,16 @@ impl Delivery {
     /// Queues the mail about new disclosures, sends mail for up to a second, and replicates the
     /// progress. Returns whether the next step should follow without a pause.
     pub(crate) async fn step(&mut self, context: &Context) -> Result<bool, ServiceError> {
-        let mut taken = 0;
-        // Not from the replicated position: another leader may have moved it past undelivered mail.
+        let mut record_count = 0;
+        // Continue from this server's own position, not from the replicated one. Another leader may
+        // have moved the replicated position past mail that is still undelivered.
         for record in context.records_after(self.read).await? {
             let is_digested = digest::is_notified(&record);
-            if let Some(open) =
-                self.digest.as_mut().filter(|open| is_digested && open.covers(&record))
+            if is_digested
+                && let Some(open_digest) = &mut self.digest
+                && open_digest.covers(&record)
             {
-                open.add(&record);
+                open_digest.add(&record);
             } else if is_digested
                 || is_disclosure(&record)
                 || access::is_notified(&record)
@@ -100,6 +103,8 @@ impl Delivery {
                 || primary_user::is_notified(&record)
                 || unlock_change::is_notified(&record)
             {
+                // If the outbox has no room, stop here. `self.read` is not advanced, so the next
+                // step reads this record again.
                 let Some(dropped) = self.outbox.reserve() else { break };
                 for (sequence, mail) in dropped {
                     log_undeliverable(sequence, &mail, "too many disclosures have deferred mail");
@@ -108,7 +113,7 @@ impl Delivery {
             }
 
             self.read = record.sequence;
-            taken += 1;
+            record_count += 1;
         }
 
         if self.digest.as_ref().is_some_and(Digest::is_quiet) {
@@ -117,7 +122,7 @@ impl Delivery {
 
         self.send().await?;
         context.note_mailed(self.read, self.outbox.pending().collect()).await?;
-        Ok(taken == limits::MAX_PAGE_ITEMS || !self.sending.is_empty())
+        Ok(record_count == limits::MAX_PAGE_ITEMS || !self.sending.is_empty())
     }
 
     /// Queues the mail of the open digest, if there is one.
@@ -157,11 +162,13 @@ impl Delivery {
     /// Sends the queued mail that is due, waiting up to `STEP_TIMEOUT`. Attempts that take longer
     /// continue in the background.
     async fn send(&mut self) -> Result<(), ServiceError> {
-        let crashed = |_| ServiceError::Unexpected("the task that sends a mail has failed");
+        let task_failed_error =
+            |_| ServiceError::Unexpected("the task that sends a mail has failed");
 
-        // An outage that these report is older than the caller's pause, so it stops no new attempt.
-        while let Some(finished) = self.sending.try_join_next() {
-            self.finish(finished.map_err(crashed)?);
+        // First collect the attempts that finished in the background. If they report an outage, it
+        // began before the caller's pause and may be over, so new attempts are started anyway.
+        while let Some(attempt) = self.sending.try_join_next() {
+            self.finish(attempt.map_err(task_failed_error)?);
         }
 
         let deadline = Instant::now() + STEP_TIMEOUT;
@@ -175,16 +182,17 @@ impl Delivery {
             }
 
             let next = tokio::time::timeout_at(deadline, self.sending.join_next());
-            let Ok(Some(finished)) = next.await else { return Ok(()) };
-            self.finish(finished.map_err(crashed)?);
+            let Ok(Some(attempt)) = next.await else { return Ok(()) };
+            self.finish(attempt.map_err(task_failed_error)?);
             if self.outage.is_some() || Instant::now() >= deadline {
                 return Ok(());
             }
         }
     }
 
-    fn finish(&mut self, Attempt { id, mail, result }: Attempt) {
-        let (sequence, _) = id;
+    fn finish(&mut self, attempt: Attempt) {
+        let Attempt { id, mail, result } = attempt;
+        let sequence = id.sequence;
         self.outage = None;
 
         match result {

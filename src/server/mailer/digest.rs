@@ -1,6 +1,7 @@
-//! The mail to the administrators about what one of them has done alone, and what two-person mode
-//! would leave to two. Changes that follow each other closely share a mail, so that a bulk action
-//! causes only one, whichever client takes it.
+//! The mail to the administrators about sensitive changes: those that one administrator has made
+//! alone, but that would need two administrators in two-person mode. Changes that follow each other
+//! closely share one mail, so that a bulk action causes only one mail, whichever client performs
+//! it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,15 +22,26 @@ const MAX_LISTED_CHANGES: usize = 50;
 
 /// Returns whether the administrators are told about the record in a digest.
 pub(super) fn is_notified(record: &AuditRecord) -> bool {
-    let is = |action, detail| record.action == action && record.details.has(detail);
-    record.outcome == AuditOutcome::Ok
-        && (record.details.has(Detail::Sensitive)
-            || record.action == AuditAction::ModeChange
-            || is(AuditAction::ApprovalGrant, Detail::SelfApproved)
-            // The holder of a certificate with this fingerprint is unknown, and may be one of them.
-            || is(AuditAction::Deny, Detail::Certificate)
-            // An invitation denies the fingerprint that the inviter states.
-            || record.action == AuditAction::NodeAdmit)
+    let details = &record.details;
+    let is_sensitive_action = match record.action {
+        AuditAction::ModeChange => true,
+        AuditAction::ApprovalGrant => details.has(Detail::SelfApproved),
+        // A denial by fingerprint does not show who holds the certificate, so it may lock out an
+        // administrator.
+        AuditAction::Deny => details.has(Detail::Certificate),
+        // Inviting a node puts the fingerprint that the inviter states on the deny-list, so an
+        // invitation may lock out an administrator too.
+        AuditAction::NodeAdmit => true,
+        _ => false,
+    };
+    record.outcome == AuditOutcome::Ok && (details.has(Detail::Sensitive) || is_sensitive_action)
+}
+
+/// What the changes of a group have in common.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey {
+    author: String,
+    action: &'static str,
 }
 
 /// The changes of one author and action.
@@ -46,10 +58,11 @@ pub(super) struct Digest {
     pub(super) sequence: u64,
     first: Timestamp,
     last: Timestamp,
-    /// When this server added the last change. The records' times come from other clocks too.
+    /// When this server added the last change. The records' own times are not used for this,
+    /// because they may come from other servers' clocks.
     added_at: Instant,
     /// The changes by author and action.
-    changes: BTreeMap<(String, &'static str), ChangeGroup>,
+    changes: BTreeMap<GroupKey, ChangeGroup>,
 }
 
 impl Digest {
@@ -73,10 +86,10 @@ impl Digest {
         end: u64,
     ) -> Result<Self, ServiceError> {
         let mut digest = Self::new(first);
-        let mut read = first.sequence.saturating_sub(1);
-        while read < end {
-            let page = context.records_after(read).await?;
-            read = page.last().map_or(end, |last| last.sequence);
+        let mut last_read = first.sequence.saturating_sub(1);
+        while last_read < end {
+            let page = context.records_after(last_read).await?;
+            last_read = page.last().map_or(end, |last| last.sequence);
 
             for record in page.iter().filter(|record| record.sequence <= end && is_notified(record))
             {
@@ -92,10 +105,10 @@ impl Digest {
 
     /// Returns whether a later change belongs to this digest.
     pub(super) fn covers(&self, record: &AuditRecord) -> bool {
-        let since = |time: Timestamp| {
+        let distance_from = |time: Timestamp| {
             Duration::from_millis(record.time.as_millis().abs_diff(time.as_millis()))
         };
-        since(self.last) <= QUIET_INTERVAL && since(self.first) <= MAX_DIGEST_SPAN
+        distance_from(self.last) <= QUIET_INTERVAL && distance_from(self.first) <= MAX_DIGEST_SPAN
     }
 
     /// Returns whether no further change is expected.
@@ -107,7 +120,8 @@ impl Digest {
         self.last = record.time;
         self.added_at = Instant::now();
 
-        let group = self.changes.entry((author(record), record.action.as_str())).or_default();
+        let key = GroupKey { author: author(record), action: record.action.as_str() };
+        let group = self.changes.entry(key).or_default();
         group.count += 1;
         if group.listed.len() < MAX_LISTED_CHANGES {
             group.listed.push(record.clone());
@@ -128,10 +142,10 @@ impl Digest {
 
         let mut lines =
             vec![format!("{subject}."), format!("When: {}", time(self.first.as_millis()))];
-        for ((author, action), ChangeGroup { count, listed }) in &self.changes {
+        for (GroupKey { author, action }, ChangeGroup { count, listed }) in &self.changes {
             lines.push(format!("\n{}, by {author}:", wording::action(action)));
             for record in listed {
-                lines.push(format!("- {}", describe(&context.wording(record)?, record)));
+                lines.push(format!("- {}", describe_change(&context.wording(record)?, record)));
             }
             if *count > listed.len() {
                 lines.push(format!("- and {} more", count - listed.len()));
@@ -148,11 +162,22 @@ impl Digest {
     }
 }
 
-fn describe(wording: &Wording, record: &AuditRecord) -> String {
-    let device =
-        record.device.map(|id| format!("device \"{}\" ({id})", host_label(&record.host_name)));
-    // A mail would outlast the erasure of the user that a waiting change names.
-    let user = record.user.as_ref().filter(|_| record.action != AuditAction::ChangePropose);
-    let parts = [device, user.map(|user| format!("user {user}")), Some(wording.event(record))];
-    parts.into_iter().flatten().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
+fn describe_change(wording: &Wording, record: &AuditRecord) -> String {
+    let mut parts = Vec::new();
+    if let Some(id) = record.device {
+        parts.push(format!("device \"{}\" ({id})", host_label(&record.host_name)));
+    }
+    // Omit the user of a proposed change. The proposal may be to erase that user, and the mail
+    // would still name the user after the erasure.
+    if let Some(user) = &record.user
+        && record.action != AuditAction::ChangePropose
+    {
+        parts.push(format!("user {user}"));
+    }
+    let event = wording.event(record);
+    if !event.is_empty() {
+        parts.push(event);
+    }
+
+    parts.join(", ")
 }

@@ -21,7 +21,8 @@ use super::{Mail, Mailer, SendError};
 const MAX_DEFERRED_MAILS: usize = 256;
 /// Maximum number of concurrent SMTP sessions.
 const MAX_SESSIONS: usize = 4;
-/// The delays after failed attempts, which with a wrong password could otherwise lock the account.
+/// The delays after failed attempts. Without them, repeated attempts with a wrong password could
+/// lock the mail account.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(600));
 
 /// The schedule of the attempts after a failure.
@@ -39,7 +40,7 @@ impl RetrySchedule {
         self.next <= Instant::now()
     }
 
-    fn record(&mut self, is_success: bool) {
+    fn record_attempt(&mut self, is_success: bool) {
         if is_success {
             self.backoff.reset();
         } else {
@@ -63,7 +64,7 @@ impl FaultMail {
     ) -> Result<Option<Self>, ServiceError> {
         let Some((first, nodes)) = faults.first_key_value() else { return Ok(None) };
 
-        let label = |kind: FaultKind| {
+        let label_of = |kind: FaultKind| {
             if is_start { kind.definition().severity.as_str() } else { "resolved" }
         };
         let more = match faults.len() - 1 {
@@ -72,22 +73,29 @@ impl FaultMail {
         };
         let addresses = context.server_addresses();
         let summary = first.summary(nodes, &addresses);
-        let subject = format!("Holdfast {}: {summary}{more}", label(*first));
+        let subject = format!("Holdfast {}: {summary}{more}", label_of(*first));
 
-        let mut lines = Vec::from_iter(restore_notice(context)?);
+        let mut lines = Vec::new();
+        if let Some(notice) = restore_notice(context)? {
+            lines.push(notice);
+        }
         for (kind, nodes) in faults {
-            let label = label(*kind).to_uppercase();
+            let label = label_of(*kind).to_uppercase();
             let definition = kind.definition();
             lines.push(format!("{label} ({kind}): {}", kind.summary(nodes, &addresses)));
-            let remedy = [definition.remedy, definition.command].map(str::to_owned);
-            lines.extend(remedy.into_iter().filter(|line| is_start && !line.is_empty()));
+            for line in [definition.remedy, definition.command] {
+                if is_start && !line.is_empty() {
+                    lines.push(line.to_owned());
+                }
+            }
             lines.push(String::new());
         }
 
         lines.push("For all present faults and their details, run: holdfast cluster status".into());
         let settings = query::settings(context.consensus().state_store(), &[SettingGroup::Portal])?;
-        let url = settings.get("portal.url");
-        lines.extend(url.map(|url| format!("{}/cluster", url.trim_end_matches('/'))));
+        if let Some(url) = settings.get("portal.url") {
+            lines.push(format!("{}/cluster", url.trim_end_matches('/')));
+        }
 
         lines.push(format!(
             "\nSent by server {} of cluster {}.",
@@ -102,8 +110,9 @@ impl FaultMail {
     }
 }
 
-/// Returns the first paragraph of the mail of a cluster that may be a test restore. Such a cluster
-/// has the id, the administrators and the portal's address of production.
+/// Returns a warning for the start of the mail if this cluster may be a test restore. A test
+/// restore has the same id, administrators and portal address as the production cluster, so its
+/// mail could be mistaken for production's.
 fn restore_notice(context: &Context) -> Result<Option<String>, ServiceError> {
     let meta = context.state_meta()?;
     let members = context.consensus().local_view().members;
@@ -127,7 +136,8 @@ fn restore_notice(context: &Context) -> Result<Option<String>, ServiceError> {
 pub(crate) struct FaultOutbox {
     /// The administrators' addresses.
     recipients: Vec<Mailbox>,
-    /// The mails that other recipients already have, oldest first.
+    /// The mails to retry for single recipients, oldest first. Each of these mails has already
+    /// reached another recipient.
     deferred: VecDeque<Mail>,
     /// Whether a mail is due in this round, and has reached nobody.
     has_unsent: bool,
@@ -185,23 +195,29 @@ impl FaultOutbox {
         let results: Vec<_> =
             futures::stream::iter(attempts).buffered(MAX_SESSIONS).collect().await;
 
+        // A mail counts as sent if it has reached anybody, and is then retried only for the other
+        // recipients. If it has reached nobody, the mail server is at fault.
         let is_sent = results.iter().any(|(result, _)| result.is_ok());
         for (result, mail) in results {
             match result {
                 Ok(()) => {}
                 Err(error) if is_sent => self.defer(mail, &error),
-                Err(error) => self.mail_server.report(describe(&error)),
+                Err(error) => self.mail_server.report(describe_send_error(&error)),
             }
         }
 
-        self.has_unsent |= !is_sent;
-        self.unsent_retry.record(is_sent);
+        if !is_sent {
+            self.has_unsent = true;
+        }
+        self.unsent_retry.record_attempt(is_sent);
         is_sent
     }
 
-    /// Ends a round, and retries one deferred mail, so that these never delay a new mail for long.
+    /// Ends a round. Retries at most one deferred mail, so that retries never delay a new mail for
+    /// long.
     pub(crate) async fn finish(&mut self, mailer: &Mailer) {
-        if !std::mem::take(&mut self.has_unsent) {
+        let had_unsent = std::mem::take(&mut self.has_unsent);
+        if !had_unsent {
             self.mail_server.clear();
         }
 
@@ -210,15 +226,16 @@ impl FaultOutbox {
         }
 
         let Some(mail) = self.deferred.pop_front() else { return };
-        let sent = mailer.send(&mail).await;
-        self.deferred_retry.record(sent.is_ok());
-        if let Err(error) = sent {
-            // The recipient's later mails move too, so that an end does not overtake its start.
-            let (later, others): (VecDeque<_>, _) =
+        let outcome = mailer.send(&mail).await;
+        self.deferred_retry.record_attempt(outcome.is_ok());
+        if let Err(error) = outcome {
+            // Move this mail and all later mails for the same recipient to the back of the queue,
+            // in order. The mail about a fault's end then cannot overtake the mail about its start.
+            let (later_mails, others): (VecDeque<_>, _) =
                 self.deferred.drain(..).partition(|other| other.to == mail.to);
             self.deferred = others;
             self.defer(mail, &error);
-            self.deferred.extend(later);
+            self.deferred.extend(later_mails);
         }
     }
 
@@ -226,7 +243,7 @@ impl FaultOutbox {
         if matches!(error, SendError::Rejected(_)) || self.deferred.len() >= MAX_DEFERRED_MAILS {
             tracing::warn!(
                 to = %mail.to,
-                error = describe(error),
+                error = describe_send_error(error),
                 event = "fault.mail_dropped",
                 "the mail about a fault cannot be delivered to one administrator; check the address"
             );
@@ -236,7 +253,7 @@ impl FaultOutbox {
     }
 }
 
-fn describe(error: &SendError) -> String {
+fn describe_send_error(error: &SendError) -> String {
     let (SendError::Rejected(error) | SendError::Deferred(error) | SendError::Unavailable(error)) =
         error;
     with_causes(error)
@@ -251,7 +268,7 @@ mod tests {
         let mut retry = RetrySchedule::new();
         for seconds in [30, 60, 120, 240, 480, 600, 600] {
             assert!(retry.is_due());
-            retry.record(false);
+            retry.record_attempt(false);
             assert_eq!((retry.next - Instant::now()).as_secs(), seconds);
             tokio::time::sleep_until(retry.next).await;
         }

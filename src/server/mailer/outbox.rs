@@ -10,21 +10,34 @@ use tokio::time::Instant;
 /// deferral, up to [`MAX_RETRY_INTERVAL`].
 const FIRST_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(15 * 60);
-/// Minimum number of deferrals before a mail may be dropped from a full outbox. That many take
-/// about 9 minutes.
+/// Minimum number of deferrals before a mail may be dropped from a full outbox. With the doubling
+/// retry interval, a mail reaches this number after about 9 minutes.
 const MIN_DEFERRALS: u32 = 10;
 /// Maximum number of concurrent connections to the mail server. Retries use at most half of them,
 /// so that a first attempt never waits for slow retries.
 const MAX_CONNECTIONS: usize = 8;
 
-/// Identifies a mail: the sequence number of its audit record, and the index of its recipient.
-pub(super) type MailId = (u64, usize);
+/// Identifies a mail in the outbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct MailId {
+    /// The sequence number of the mail's audit record.
+    pub(super) sequence: u64,
+    /// The index of the mail's recipient.
+    recipient: usize,
+}
 
 struct Entry<M> {
     mail: M,
     deferrals: u32,
     due: Instant,
     is_sending: bool,
+}
+
+impl<M> Entry<M> {
+    /// Returns true if the mail has been deferred for minutes, and no attempt is in progress.
+    const fn is_stuck(&self) -> bool {
+        self.deferrals >= MIN_DEFERRALS && !self.is_sending
+    }
 }
 
 /// The retry queue of undelivered notification mail, for at most
@@ -43,22 +56,22 @@ impl<M: Clone> Outbox<M> {
         self.disclosures.keys().copied()
     }
 
-    /// Ensures that another disclosure fits in the queue, and returns the mail that was dropped to
-    /// make it fit: that of the oldest disclosure whose mail has been deferred for minutes. Returns
-    /// `None` if the caller has to wait.
+    /// Ensures that another disclosure fits in the queue. If the queue is full, this drops the
+    /// oldest disclosure whose mails have all been deferred for minutes, and returns the dropped
+    /// mails. Returns `None` if the queue is full and nothing can be dropped, so the caller has to
+    /// wait.
     pub(super) fn reserve(&mut self) -> Option<Vec<(u64, M)>> {
         if self.disclosures.len() < limits::MAX_PENDING_NOTIFICATIONS {
             return Some(Vec::new());
         }
 
-        let is_stuck = |entry: &Entry<M>| entry.deferrals >= MIN_DEFERRALS && !entry.is_sending;
         let (&oldest, _) = self
             .disclosures
             .iter()
-            .find(|(_, entries)| !entries.is_empty() && entries.values().all(is_stuck))?;
+            .find(|(_, entries)| !entries.is_empty() && entries.values().all(Entry::is_stuck))?;
 
-        let dropped = self.disclosures.remove(&oldest)?.into_values();
-        Some(dropped.map(|entry| (oldest, entry.mail)).collect())
+        let entries = self.disclosures.remove(&oldest)?;
+        Some(entries.into_values().map(|entry| (oldest, entry.mail)).collect())
     }
 
     /// Counts a record as pending until [`Self::add`] provides its mail.
@@ -68,16 +81,22 @@ impl<M: Clone> Outbox<M> {
 
     /// Queues the mail about one disclosure.
     pub(super) fn add(&mut self, sequence: u64, mails: Vec<M>, now: Instant) {
-        let entry = |mail| Entry { mail, deferrals: 0, due: now, is_sending: false };
         if mails.is_empty() {
             self.disclosures.remove(&sequence);
-        } else {
-            self.disclosures.insert(sequence, mails.into_iter().map(entry).enumerate().collect());
+            return;
         }
+
+        let entries = mails
+            .into_iter()
+            .map(|mail| Entry { mail, deferrals: 0, due: now, is_sending: false })
+            .enumerate()
+            .collect();
+        self.disclosures.insert(sequence, entries);
     }
 
-    /// Returns the mail to send next, if one is due and a connection is free. First attempts go
-    /// first, and disclosures take turns, so that many recipients of one do not delay another.
+    /// Returns the mail to send next, if a mail is due and a connection is free. First attempts go
+    /// before retries. Disclosures take turns, so that a disclosure with many recipients does not
+    /// delay the others.
     pub(super) fn start(&mut self, now: Instant) -> Option<(MailId, M)> {
         let mut sending = 0;
         let mut retrying = 0;
@@ -89,24 +108,30 @@ impl<M: Clone> Outbox<M> {
             return None;
         }
 
-        let candidates = self.disclosures.iter_mut().flat_map(|(sequence, entries)| {
-            entries.iter_mut().map(move |(index, entry)| (*sequence, *index, entry))
-        });
-        let (sequence, index, entry) = candidates
-            .filter(|(.., entry)| !entry.is_sending && entry.due <= now)
-            .filter(|(.., entry)| entry.deferrals == 0 || retrying < MAX_CONNECTIONS / 2)
-            .min_by_key(|(sequence, index, entry)| (entry.deferrals, *index, *sequence))?;
+        // The recipient's index sorts before the sequence number. The first recipient of every
+        // disclosure is therefore served before the second recipient of any.
+        let (id, entry) = self
+            .disclosures
+            .iter_mut()
+            .flat_map(|(&sequence, entries)| {
+                entries
+                    .iter_mut()
+                    .map(move |(&recipient, entry)| (MailId { sequence, recipient }, entry))
+            })
+            .filter(|(_, entry)| !entry.is_sending && entry.due <= now)
+            .filter(|(_, entry)| entry.deferrals == 0 || retrying < MAX_CONNECTIONS / 2)
+            .min_by_key(|(id, entry)| (entry.deferrals, id.recipient, id.sequence))?;
 
         entry.is_sending = true;
-        Some(((sequence, index), entry.mail.clone()))
+        Some((id, entry.mail.clone()))
     }
 
     /// Removes a mail that was delivered or rejected.
-    pub(super) fn remove(&mut self, (sequence, index): MailId) {
-        let Some(entries) = self.disclosures.get_mut(&sequence) else { return };
-        entries.remove(&index);
+    pub(super) fn remove(&mut self, id: MailId) {
+        let Some(entries) = self.disclosures.get_mut(&id.sequence) else { return };
+        entries.remove(&id.recipient);
         if entries.is_empty() {
-            self.disclosures.remove(&sequence);
+            self.disclosures.remove(&id.sequence);
         }
     }
 
@@ -134,8 +159,8 @@ impl<M: Clone> Outbox<M> {
         None
     }
 
-    fn entry(&mut self, (sequence, index): MailId) -> Option<&mut Entry<M>> {
-        self.disclosures.get_mut(&sequence)?.get_mut(&index)
+    fn entry(&mut self, id: MailId) -> Option<&mut Entry<M>> {
+        self.disclosures.get_mut(&id.sequence)?.get_mut(&id.recipient)
     }
 }
 
@@ -155,8 +180,8 @@ mod tests {
         assert_eq!(start_all(&mut outbox, now).len(), MAX_CONNECTIONS);
 
         outbox.add(2, vec![()], now);
-        outbox.defer((1, 0), now);
-        assert_eq!(start_all(&mut outbox, now), [(2, 0)]);
+        outbox.defer(MailId { sequence: 1, recipient: 0 }, now);
+        assert_eq!(start_all(&mut outbox, now), [MailId { sequence: 2, recipient: 0 }]);
     }
 
     #[test]
@@ -172,7 +197,7 @@ mod tests {
         assert_eq!(start_all(&mut outbox, later).len(), MAX_CONNECTIONS / 2);
 
         outbox.add(2, vec![()], later);
-        assert_eq!(start_all(&mut outbox, later), [(2, 0)]);
+        assert_eq!(start_all(&mut outbox, later), [MailId { sequence: 2, recipient: 0 }]);
     }
 
     #[test]
@@ -210,7 +235,7 @@ mod tests {
 
         for _ in 0..MIN_DEFERRALS {
             assert_eq!(outbox.reserve(), None);
-            outbox.defer((7, 0), now);
+            outbox.defer(MailId { sequence: 7, recipient: 0 }, now);
         }
 
         assert_eq!(outbox.reserve(), Some(vec![(7, ())]));

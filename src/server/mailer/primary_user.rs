@@ -1,13 +1,14 @@
-//! The mail that announces a new primary user to the present one, or else to all other users.
+//! The mail that announces a device's next primary user. It goes to the present primary user or, if
+//! there is none, to all other users.
 
 use holdfast_core::domain::{
     AuditAction, AuditCode, AuditRecord, DAY_MS, Detail, UserDomains, limits,
 };
 use holdfast_core::wording::time;
 
-use super::{Mail, Mailer, computer};
+use super::{Mail, Mailer, describe_computer};
 
-/// Returns true if the record announces to its user that another is due to be the primary user.
+/// Returns true if the record tells its user that another person is due to become the primary user.
 pub(super) fn is_notified(record: &AuditRecord) -> bool {
     record.action == AuditAction::PrimaryUser
         && matches!(
@@ -16,14 +17,14 @@ pub(super) fn is_notified(record: &AuditRecord) -> bool {
         )
 }
 
-/// Returns the mail for the user of the audit record. It omits the successor's name, which the
-/// device chooses.
+/// Returns the mail for the user of the audit record. The mail omits the successor's name, because
+/// the device chooses that name.
 pub(super) async fn compose(
     mailer: &Mailer,
     record: &AuditRecord,
     domains: &UserDomains,
 ) -> Vec<Mail> {
-    let computer = computer(&record.host_name);
+    let computer = describe_computer(&record.host_name);
     let delay_ms = u64::from(limits::NEXT_PRIMARY_USER_DELAY_DAYS) * DAY_MS;
     let due = time(record.time.as_millis().saturating_add(delay_ms));
 

@@ -1,6 +1,6 @@
-//! SMTP sessions on connections from [`holdfast_core::net`]. The transport of `lettre` would
-//! resolve the name on the runtime's threads, and wait for a silent first address for the whole
-//! session.
+//! SMTP sessions on connections from [`holdfast_core::net`]. The transport of `lettre` is not used,
+//! for two reasons. It resolves the host name on the runtime's threads. And if the host's first
+//! address does not respond, it waits for that address for the whole session.
 
 use std::io;
 use std::net::SocketAddr;
@@ -75,22 +75,24 @@ pub(super) struct Transport {
 impl Transport {
     /// Parses `mail.server`, without any I/O. The URL's path is the name for the greeting.
     pub(super) fn new(config: &MailConfig) -> Result<Self, ConfigError> {
-        let malformed = || {
+        let malformed_url_error = || {
             let problem =
                 "must be smtps://HOST, or smtp://HOST with ?tls=required if it has STARTTLS";
             invalid_setting("mail.server", problem)
         };
 
-        let url: http::Uri = config.server.parse().map_err(|_| malformed())?;
-        let authority = url.authority().ok_or_else(malformed)?;
-        // An invalid port is parsed as part of neither the port nor the host.
+        let url: http::Uri = config.server.parse().map_err(|_| malformed_url_error())?;
+        let authority = url.authority().ok_or_else(malformed_url_error)?;
+        // The parser reports an invalid port as no port. Detect that case by the text that remains
+        // in the authority besides the host.
         if authority.port().is_none() && authority.as_str() != authority.host() {
-            return Err(malformed());
+            return Err(malformed_url_error());
         }
-        let host = net::parse_host(authority.host()).map_err(|_| malformed())?;
+        let host = net::parse_host(authority.host()).map_err(|_| malformed_url_error())?;
 
-        let mut query = form_urlencoded::parse(url.query().unwrap_or_default().as_bytes());
-        let mode = query.find(|(name, _)| name == "tls").map(|(_, mode)| mode);
+        let mode = form_urlencoded::parse(url.query().unwrap_or_default().as_bytes())
+            .find(|(name, _)| name == "tls")
+            .map(|(_, mode)| mode);
         let (encryption, port) = match (url.scheme_str(), mode.as_deref()) {
             (Some("smtp"), None) => (Encryption::None, SMTP_PORT),
             (Some("smtp"), Some(mode @ ("required" | "opportunistic"))) => {
@@ -98,7 +100,7 @@ impl Transport {
                 (Encryption::StartTls { is_required }, SUBMISSION_PORT)
             }
             (Some("smtps"), _) => (Encryption::Implicit, SUBMISSIONS_PORT),
-            _ => return Err(malformed()),
+            _ => return Err(malformed_url_error()),
         };
 
         if matches!((&encryption, &config.cas), (Encryption::None, TrustedCas::Only(_))) {
@@ -111,9 +113,10 @@ impl Transport {
             "" => ClientId::default(),
             name => ClientId::Domain(name.to_owned()),
         };
-        let credentials = config.credentials.as_ref();
-        let credentials = credentials
-            .map(|(user, password)| Credentials::new(user.clone(), password.to_string()));
+        let credentials = config
+            .credentials
+            .as_ref()
+            .map(|login| Credentials::new(login.user.clone(), login.password.to_string()));
         let port = url.port_u16().unwrap_or(port);
         let cas = config.cas.clone();
 

@@ -4,9 +4,9 @@ use holdfast_core::domain::{AuditAction, AuditRecord, Detail, User, limits};
 use holdfast_core::wording::time;
 use holdfast_service::{Context, ServiceError};
 
-use super::{MAX_ACCOUNT_BYTES, Mail, Mailer, computer};
+use super::{MAX_ACCOUNT_BYTES, Mail, Mailer, describe_computer};
 
-/// Returns true for a change of unlock methods of which the users are to be notified.
+/// Returns true if the record is a change of unlock methods that the users must be notified of.
 pub(super) fn is_notified(record: &AuditRecord) -> bool {
     record.action == AuditAction::UnlockChange && record.details.has(Detail::Notification)
 }
@@ -17,23 +17,18 @@ pub(super) async fn compose(
     context: &Context,
     record: &AuditRecord,
 ) -> Result<Vec<Mail>, ServiceError> {
-    let computer = computer(&record.host_name);
+    let computer = describe_computer(&record.host_name);
     let subject = format!("The ways to unlock {computer} were changed");
 
     let users = context.users_of_device(record)?;
     let domains = context.mail_domains()?;
-    Ok(mailer.address_to_each(&subject, &body(record, &computer), &users, &domains).await)
+    Ok(mailer.address_to_each(&subject, &format_body(record, &computer), &users, &domains).await)
 }
 
-fn body(record: &AuditRecord, computer: &str) -> String {
+fn format_body(record: &AuditRecord, computer: &str) -> String {
     let details = &record.details;
-    let list = |methods, slots| match (details.all(methods), details.all(slots)) {
-        ([], _) => "nothing".to_owned(),
-        (methods, []) => methods.join(", "),
-        (methods, slots) => format!("{} (key slot {})", methods.join(", "), slots.join(", ")),
-    };
-    let added = list(Detail::AddedMethods, Detail::AddedSlots);
-    let removed = list(Detail::RemovedMethods, Detail::RemovedSlots);
+    let added = list_methods(record, Detail::AddedMethods, Detail::AddedSlots);
+    let removed = list_methods(record, Detail::RemovedMethods, Detail::RemovedSlots);
 
     let detected = time(details.number(Detail::DetectedMs).unwrap_or_default());
     let account = record.user.as_ref().map_or_else(|| "unknown".to_owned(), account_name);
@@ -53,11 +48,20 @@ fn body(record: &AuditRecord, computer: &str) -> String {
     )
 }
 
+/// Lists the unlock methods and the key slots that these two details of the record name.
+fn list_methods(record: &AuditRecord, methods: Detail, slots: Detail) -> String {
+    match (record.details.all(methods), record.details.all(slots)) {
+        ([], _) => "nothing".to_owned(),
+        (methods, []) => methods.join(", "),
+        (methods, slots) => format!("{} (key slot {})", methods.join(", "), slots.join(", ")),
+    }
+}
+
 /// Returns an account's name without its domain. The device chooses the name, so it must contain
 /// neither a sentence nor anything that a mail client turns into a link.
 fn account_name(user: &User) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || ".-_'&$".contains(c);
-    if user.name().len() <= MAX_ACCOUNT_BYTES && user.name().chars().all(is_plain) {
+    let is_plain = user.name().chars().all(|c| c.is_alphanumeric() || ".-_'&$".contains(c));
+    if user.name().len() <= MAX_ACCOUNT_BYTES && is_plain {
         user.name().replace('.', "[.]")
     } else {
         "named in the audit log".to_owned()

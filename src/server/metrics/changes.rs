@@ -8,10 +8,11 @@ use holdfast_state::{StateMeta, query};
 use super::{MetricWriter, Sources};
 
 impl Sources {
-    pub(super) fn changes(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+    pub(super) fn write_changes(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let view = self.context.consensus().state_store();
         let pending = query::pending_changes(view, 0, limits::MAX_PENDING_CHANGES);
-        // A state store failure stops the node elsewhere, and is logged there.
+        // Skip these metrics if the state store fails. Other code logs the failure and stops the
+        // node.
         let (Ok(meta), Ok(pending)) = (StateMeta::load(view), pending) else { return Ok(()) };
 
         out.gauge(

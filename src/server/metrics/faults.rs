@@ -11,8 +11,11 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use super::{MetricWriter, Sources};
 use crate::faults::assess;
 
+/// The node id of a fault that affects the whole cluster instead of one server.
+const WHOLE_CLUSTER: u64 = 0;
+
 impl Sources {
-    pub(super) fn faults(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+    pub(super) fn write_faults(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         out.counter(
             "log_lines_dropped",
             "Log lines that were dropped because standard error did not accept them",
@@ -22,15 +25,17 @@ impl Sources {
         let node = self.context.consensus();
         let mut view = node.last_check();
         let Identity { id, incarnation, .. } = node.identity();
-        // A fault of a new server, such as a full disk, may be the reason why it is no member yet.
+        // Include this server even if it is not a member yet. One of its faults, such as a full
+        // disk, may be the reason why it has not joined.
         if view.members.iter().all(|status| status.member.id != id) {
             let (peer_address, client_address) = Default::default();
             let member = Member { id, incarnation, peer_address, client_address };
             view.members.push(MemberStatus { member, voter: false, report: Ok(node.report()) });
         }
 
-        // The scrape fails rather than show a list that is empty without evidence.
-        let list =
+        // If the faults cannot be assessed, fail the scrape. An empty list would wrongly suggest
+        // that there are no faults.
+        let fault_list =
             assess(&self.context, self.renewal.authorities(), &view).map_err(|_| fmt::Error)?;
 
         let help = "Whether the cluster has a fault of this kind, as this server sees it; the \
@@ -38,11 +43,13 @@ impl Sources {
         let mut family = out.0.encode_descriptor("fault", help, None, MetricType::Gauge)?;
         let members: Vec<_> = view.members.iter().map(|status| status.member.id.get()).collect();
 
-        // Only a client can detect that its connections fail, so a 0 would have no evidence.
+        // Omit `ClientConnection`: only a client can detect that its connections fail, so the
+        // server cannot claim that this fault is absent.
         for kind in FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::ClientConnection) {
-            let nodes = if kind.definition().scope == Scope::Server { &*members } else { &[0] };
+            let is_per_server = kind.definition().scope == Scope::Server;
+            let nodes = if is_per_server { &*members } else { &[WHOLE_CLUSTER] };
             for node in nodes {
-                let value = ConstGauge::new(f64::from(list.has(kind, *node)));
+                let value = ConstGauge::new(f64::from(fault_list.has(kind, *node)));
                 value.encode(family.encode_family(&kind.labels(*node))?)?;
             }
         }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::{MetricWriter, Sources};
 
 impl Sources {
-    pub(super) fn ports(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+    pub(super) fn write_ports(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let [portal, self_service] = &self.portal_ports;
         let ports = [
             ("client", &self.client_port),
@@ -17,26 +17,30 @@ impl Sources {
 
         for (port, counters) in ports {
             let counts = counters.counts();
-            let name = |suffix: &str| format!("{port}_{suffix}");
+            let metric_name = |suffix: &str| format!("{port}_{suffix}");
 
-            out.counter(&name("connections"), "TLS handshakes that succeeded", counts.accepted)?;
             out.counter(
-                &name("connections_resumed"),
+                &metric_name("connections"),
+                "TLS handshakes that succeeded",
+                counts.accepted,
+            )?;
+            out.counter(
+                &metric_name("connections_resumed"),
                 "TLS handshakes that resumed an earlier session",
                 counts.resumed,
             )?;
             out.counter(
-                &name("tls_handshake_failures"),
+                &metric_name("tls_handshake_failures"),
                 "TLS handshakes that failed or timed out",
                 counts.handshake_failed.saturating_add(counts.handshake_timed_out),
             )?;
             out.counter(
-                &name("connections_refused"),
+                &metric_name("connections_refused"),
                 "Connections closed because a connection limit was reached",
                 counts.refused,
             )?;
             out.counter(
-                &name("connections_refused_per_address"),
+                &metric_name("connections_refused_per_address"),
                 "Connections closed because the per-address connection limit was reached",
                 counts.refused_per_address,
             )?;
@@ -53,29 +57,29 @@ impl Sources {
             self.client_port.counts().evicted,
         )?;
 
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let load_counter = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         for (port, counters) in [("portal", portal), ("self_service", self_service)] {
             out.counter(
                 &format!("{port}_oversized_headers"),
                 "Requests refused because their header was too large",
-                read(&counters.oversized_headers),
+                load_counter(&counters.oversized_headers),
             )?;
             out.counter(
                 &format!("{port}_failovers"),
                 "Times that the port stopped listening to send browsers to another server",
-                read(&counters.failovers),
+                load_counter(&counters.failovers),
             )?;
         }
 
         out.counter(
             "self_service_connections_expired",
             "Connections closed because they reached the maximum age",
-            read(&self_service.expired),
+            load_counter(&self_service.expired),
         )?;
         out.counter(
             "self_service_rate_limited",
             "Requests refused by the per-address rate limit",
-            read(&self_service.rate_limited),
+            load_counter(&self_service.rate_limited),
         )
     }
 }

@@ -8,8 +8,9 @@ use super::{MetricWriter, Sources};
 use crate::retention::Blocked;
 
 impl Sources {
-    pub(super) fn retention(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
-        // A state store failure stops the node elsewhere, and is logged there.
+    pub(super) fn write_retention(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+        // Skip these metrics if the state store fails. Other code logs the failure and stops the
+        // node.
         let Ok(meta) = StateMeta::load(self.context.consensus().state_store()) else {
             return Ok(());
         };

@@ -7,8 +7,9 @@ use holdfast_state::query;
 use super::{MetricWriter, Sources};
 
 impl Sources {
-    pub(super) fn root_key(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
-        // A state store failure stops the node elsewhere, and is logged there.
+    pub(super) fn write_root_key(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+        // Skip this metric if the state store fails. Other code logs the failure and stops the
+        // node.
         let Ok(Some(keyring)) = query::keyring(self.context.consensus().state_store()) else {
             return Ok(());
         };

@@ -7,7 +7,7 @@ use holdfast_core::domain::SettingGroup;
 use super::{MetricWriter, Sources};
 
 impl Sources {
-    pub(super) fn settings(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+    pub(super) fn write_settings(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let problems = self.running.problems.lock().clone();
         out.gauges(
             "settings_not_applied",

@@ -2,9 +2,10 @@
 //!
 //! A request is *held* if the local state knows its binding and permits its address. Held requests
 //! have their own slots and rate, which a caller without a bound disk cannot use up. Every other
-//! connection can be evicted by a new one. This classification never decides the answer.
+//! connection can be evicted by a new connection. Whether a request is held affects only these
+//! limits, never the answer.
 //!
-//! A caller's mistakes are only counted, because anyone could otherwise fill the log.
+//! A caller's mistakes are counted but not logged, because anyone could otherwise fill the log.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -38,7 +39,8 @@ use super::limits::{Rate, Throttle, UnlockLimits};
 const MAX_HEAD_BYTES: usize = 8192;
 /// Delay after a failed accept, so that the loop neither spins nor fills the log.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Addresses outside the networks share the limit on connections divided by this number.
+/// All addresses outside the permitted networks share a smaller connection limit: the normal limit
+/// divided by this number.
 const OUTSIDE_DIVISOR: usize = 16;
 /// Maximum number of held requests for one binding. A URL is visible in the network, and replaying
 /// it must not use up the slots of other machines.
@@ -90,7 +92,7 @@ pub(crate) struct UnlockEndpoint {
 struct Caller {
     remote: SocketAddr,
     is_inside: bool,
-    /// The connection's evictable slot, until its request is held.
+    /// The connection's evictable slot. It is released once the request is held.
     lease: Mutex<Option<Lease>>,
 }
 
@@ -125,7 +127,7 @@ impl UnlockEndpoint {
             other_rate: Throttle::new(OTHER_RATE),
         };
 
-        // A series that starts at zero lets monitoring see its first increase.
+        // Create every series with the value zero, so that monitoring sees its first increase.
         for result in UnlockResult::ALL {
             endpoint.counter(result).inc_by(0);
         }
@@ -141,8 +143,9 @@ impl UnlockEndpoint {
     pub(crate) async fn serve(self: Arc<Self>, listener: TcpListener) {
         let rate = Throttle::new(ACCEPT_RATE);
         let max_connections = self.limits.connections;
-        let [inside, outside] = [max_connections, max_connections.div_ceil(OUTSIDE_DIVISOR)]
-            .map(|total| EvictableSlots::new(total, per_address(total)));
+        let max_outside = max_connections.div_ceil(OUTSIDE_DIVISOR);
+        let inside = EvictableSlots::new(max_connections, per_address(max_connections));
+        let outside = EvictableSlots::new(max_outside, per_address(max_outside));
 
         loop {
             rate.wait().await;
@@ -161,7 +164,8 @@ impl UnlockEndpoint {
                 }
             };
 
-            // A proxy's own address may be in the networks, although its callers are not.
+            // Refuse proxies: a proxy's own address may be in the permitted networks although its
+            // callers are not.
             if self.proxies.contains(&remote.ip()) {
                 self.counter(UnlockResult::Proxy).inc();
                 continue;
@@ -169,7 +173,8 @@ impl UnlockEndpoint {
 
             let is_inside = self.scope.lock().admits(remote.ip());
             let slots = if is_inside { &inside } else { &outside };
-            let Ok((lease, eviction)) = slots.take(origin(remote), false) else {
+            let is_proxy = false;
+            let Ok((lease, eviction)) = slots.take(origin(remote), is_proxy) else {
                 self.counter(UnlockResult::Overloaded).inc();
                 continue;
             };
@@ -177,12 +182,13 @@ impl UnlockEndpoint {
             let caller = Caller { remote, is_inside, lease: Mutex::new(Some(lease)) };
             tokio::spawn(Arc::clone(&self).serve_connection(stream, caller, eviction));
 
-            // An evicted connection must close its socket before the next one is accepted.
+            // Yield, so that an evicted connection closes its socket before the next connection is
+            // accepted.
             tokio::task::yield_now().await;
         }
     }
 
-    /// Serves one request. Hyper drops the work on it if the caller disconnects.
+    /// Serves one request. If the caller disconnects, Hyper cancels the work on the request.
     async fn serve_connection(
         self: Arc<Self>,
         stream: TcpStream,
@@ -216,7 +222,10 @@ impl UnlockEndpoint {
         request: Request<Incoming>,
         caller: &Caller,
     ) -> Result<Response, Infallible> {
-        let answer = async { self.decide(&self.read(request).await?, caller).await }.await;
+        let answer = match self.read_request(request).await {
+            Ok(exchange) => self.decide(&exchange, caller).await,
+            Err(failure) => Err(failure),
+        };
         self.counter(answer.err().unwrap_or(UnlockResult::Answered)).inc();
 
         Ok(match answer {
@@ -228,7 +237,10 @@ impl UnlockEndpoint {
         })
     }
 
-    async fn read(&self, request: Request<Incoming>) -> Result<ExchangeRequest, UnlockResult> {
+    async fn read_request(
+        &self,
+        request: Request<Incoming>,
+    ) -> Result<ExchangeRequest, UnlockResult> {
         let (head, body) = request.into_parts();
         let body = to_bytes(Body::new(body), tang::MAX_REQUEST_BYTES);
         let Ok(Ok(body)) = timeout(self.limits.step_timeout, body).await else {
@@ -247,13 +259,23 @@ impl UnlockEndpoint {
         request: &ExchangeRequest,
         caller: &Caller,
     ) -> Result<Point, UnlockResult> {
-        let is_known = self.service.knows(request).map_err(|error| self.report(&error))?;
+        let is_known =
+            self.service.knows(request).map_err(|error| self.classify_and_report(&error))?;
 
-        let binding_slot =
-            (is_known && caller.is_inside).then(|| self.binding_slots.take(request.binding));
-        let (rate, limit, _held) = if matches!(binding_slot, Some(Ok(_))) {
-            let slot = self.held_slots.take(origin(caller.remote));
-            let slot = slot.map_err(|_| UnlockResult::Overloaded)?;
+        // A request that gets a slot of its binding is held. If the binding has no free slot, the
+        // request is treated like one that is not held.
+        let binding_slot = if is_known && caller.is_inside {
+            self.binding_slots.take(request.binding).ok()
+        } else {
+            None
+        };
+        let (rate, limit, _held) = if binding_slot.is_some() {
+            let slot = self
+                .held_slots
+                .take(origin(caller.remote))
+                .map_err(|_| UnlockResult::Overloaded)?;
+
+            // Release the evictable slot, so that no new connection can evict a held request.
             *caller.lease.lock() = None;
             self.held.inc();
             (&self.held_rate, self.limits.hold_timeout, Some((Decrement(&self.held), slot)))
@@ -261,16 +283,19 @@ impl UnlockEndpoint {
             (&self.other_rate, self.limits.step_timeout, None)
         };
 
-        let answer = timeout(limit, async {
+        let answer = async {
             rate.wait().await;
             // The future is boxed so that an idle connection does not pay for its size.
             Box::pin(self.service.answer(request, caller.remote.ip())).await
-        });
-        answer.await.map_err(|_| UnlockResult::Unavailable)?.map_err(|error| self.report(&error))
+        };
+        timeout(limit, answer)
+            .await
+            .map_err(|_| UnlockResult::Unavailable)?
+            .map_err(|error| self.classify_and_report(&error))
     }
 
     /// Classifies an error. A fault of this server is logged and reported like that of an RPC.
-    fn report(&self, error: &ServiceError) -> UnlockResult {
+    fn classify_and_report(&self, error: &ServiceError) -> UnlockResult {
         match error {
             ServiceError::Rejected(Rejection::UnknownBinding) => UnlockResult::Unknown,
             ServiceError::Rejected(_) => UnlockResult::Refused,
@@ -282,7 +307,8 @@ impl UnlockEndpoint {
     }
 }
 
-/// Returns one address's part of `total` slots. It is large, because a site may be behind NAT.
+/// Returns how many of `total` slots one address may use. The share is large, because a whole site
+/// may be behind one NAT address.
 const fn per_address(total: usize) -> usize {
     total.div_ceil(2)
 }

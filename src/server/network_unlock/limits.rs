@@ -15,9 +15,11 @@ const OPEN_FILES_DIVISOR: u64 = 8;
 /// The capacity and the timeouts of the port. Only tests use other values than the defaults.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UnlockLimits {
-    /// Maximum number of held requests, and also of other connections from the permitted networks.
+    /// Maximum number of held requests. The same number separately limits the other connections
+    /// from the permitted networks.
     pub(crate) connections: usize,
-    /// Timeout for each of: the head, the body, and the decision about a request that is not held.
+    /// Timeout for each step: reading the head, reading the body, and deciding a request that is
+    /// not held.
     pub(crate) step_timeout: Duration,
     /// Time for which a request waits for a quorum or the root key.
     pub(crate) hold_timeout: Duration,
@@ -34,8 +36,9 @@ impl Default for UnlockLimits {
 }
 
 fn connections_for(open_files: Option<u64>) -> usize {
-    let share = open_files.and_then(|limit| usize::try_from(limit / OPEN_FILES_DIVISOR).ok());
-    share.map_or(MAX_CONNECTIONS, |share| share.min(MAX_CONNECTIONS))
+    open_files
+        .and_then(|limit| usize::try_from(limit / OPEN_FILES_DIVISOR).ok())
+        .map_or(MAX_CONNECTIONS, |share| share.min(MAX_CONNECTIONS))
 }
 
 /// A sustained rate, and the burst that may exceed it.
@@ -44,26 +47,30 @@ pub(super) struct Rate {
     pub(super) burst: u32,
 }
 
-/// A rate limiter (GCRA) that delays callers in the order of their arrival. If it refused them
-/// instead, a flood would take nearly the whole rate.
+/// A rate limiter (GCRA) that delays callers in the order of their arrival. If it refused excess
+/// callers instead, a flood of requests would take nearly the whole rate.
 pub(super) struct Throttle {
     interval: Duration,
     /// The time in which an exhausted budget refills completely.
     window: Duration,
+    /// The time at which the budget is full again. Each caller moves it later by `interval`.
     full_at: Mutex<Instant>,
 }
 
 impl Throttle {
-    pub(super) fn new(Rate { per_second, burst }: Rate) -> Self {
-        let interval = Duration::from_secs(1) / per_second;
-        Self { interval, window: interval * burst, full_at: Mutex::new(Instant::now()) }
+    pub(super) fn new(rate: Rate) -> Self {
+        let interval = Duration::from_secs(1) / rate.per_second;
+        Self { interval, window: interval * rate.burst, full_at: Mutex::new(Instant::now()) }
     }
 
     /// Waits until the rate permits the caller. A cancelled wait uses none of the budget.
     pub(super) async fn wait(&self) {
+        // The lock is held during the sleep, so that later callers queue behind this one.
         let mut full_at = self.full_at.lock().await;
         let now = Instant::now();
         let next = now.max(*full_at) + self.interval;
+
+        // The burst allows `full_at` to be up to `window` ahead of now. Wait for any excess.
         let delay = next.duration_since(now).saturating_sub(self.window);
 
         if !delay.is_zero() {

@@ -8,7 +8,7 @@ use holdfast_core::domain::{AuditRecord, Text};
 use holdfast_service::{Context, Destination, ServiceError};
 use holdfast_state::{AuditArchive, StateMeta, StoredFile};
 
-use crate::backups::{BackupLocationError, Checksum};
+use crate::backups::{BackupLocationError, Checksum, FileDigest};
 use crate::config::backup::BackupConfig;
 
 /// Error from storing an archive of audit records.
@@ -49,27 +49,28 @@ pub(super) async fn store(
         writer.write_record(&encode_record(record))?;
     }
 
-    // The hash keeps the archives of a restored cluster apart from those of the original. Backup
-    // retention ignores this name, because it is not that of a backup.
+    // The name includes the hash, so that the archives of a restored cluster do not collide with
+    // those of the original cluster. Backup retention never deletes the file, because the name does
+    // not have the form of a backup's name. The fallback is unreachable: the hash has 32 bytes.
     let hash = hex::encode(end.hash.first_chunk::<8>().unwrap_or(&[0; 8]));
     let name = format!(
         "holdfast-{cluster}-audit-{:012}-{:012}-{hash}.jsonl",
         first.sequence, end.sequence
     );
     let content = writer.finish()?.out;
-    let stored = location.open().await?.put_and_read_back(&name, content).await?;
+    let stored_bytes = location.open().await?.put_and_read_back(&name, content).await?;
 
     let source = "the audit log".to_owned();
     let anchor = Anchor { position: end, cluster: Some(cluster), time: None, source };
-    let verified = verify_export(stored.as_slice(), &[anchor]);
-    let verified = verified.map_err(|error| ArchiveError::Damaged(name.clone(), error))?;
-    if (verified.head.first, verified.end) != (first.sequence, end) {
+    let export = verify_export(stored_bytes.as_slice(), &[anchor])
+        .map_err(|error| ArchiveError::Damaged(name.clone(), error))?;
+    if export.head.first != first.sequence || export.end != end {
         return Err(ArchiveError::OtherRecords(name));
     }
 
     let mut checksum = Checksum::default();
-    checksum.update(&stored);
-    let (size_bytes, sha256) = checksum.finish();
+    checksum.update(&stored_bytes);
+    let FileDigest { size_bytes, sha256 } = checksum.finish();
     let file = StoredFile {
         taken_at: context.now(),
         name: Text::name("name", name).map_err(ServiceError::from)?,

@@ -10,7 +10,7 @@ use holdfast_core::faults::FaultKind;
 use tokio::task::JoinSet;
 
 use super::Server;
-use crate::checkpoints::{CheckpointFile, CheckpointSink, CheckpointWriter, access};
+use crate::checkpoints::{CheckpointFile, CheckpointSink, CheckpointWriter, run_file_access};
 use crate::tls_reload::TlsReloader;
 
 /// Time for which the start waits for the checkpoint file.
@@ -23,8 +23,9 @@ impl Server {
     /// setting, because the file is this server's evidence against a rewrite of the replicated
     /// state.
     ///
-    /// A file that cannot be used is a fault, and does not prevent the start, because it may be on
-    /// a file system that all servers share. It is compared with the audit log later.
+    /// A file that cannot be used is reported as a fault, but does not prevent the start: the file
+    /// may be on a file system that all servers share, so no server could start. The file is
+    /// compared with the audit log once it can be opened.
     pub(super) async fn spawn_checkpoint_file(
         &self,
         background: &mut JoinSet<()>,
@@ -34,9 +35,9 @@ impl Server {
 
         let cluster = self.config.cluster_id;
         let file = path.clone();
-        let load = move || CheckpointFile::load(&file, cluster);
+        let load_file = move || CheckpointFile::load(&file, cluster);
         let thread = Bulkhead::new("checkpoints", 1);
-        let first_load = load.clone();
+        let first_load = load_file.clone();
         let writer = self.checkpoint_writer(renewal);
 
         match thread.run(OPEN_TIMEOUT, move || Ok(first_load())).await {
@@ -45,17 +46,18 @@ impl Server {
             }
             Err(_) | Ok(Err(_)) => {
                 let fault = self.node.faults().reporter(FaultKind::CheckpointFile);
-                let opened = async move {
+                let open_with_retries = async move {
                     loop {
-                        let opened = access(&thread, &fault, &path, load.clone()).await;
-                        fault.record(&opened);
-                        if let Ok((file, newest)) = opened {
+                        let outcome =
+                            run_file_access(&thread, &fault, &path, load_file.clone()).await;
+                        fault.report_or_clear(&outcome);
+                        if let Ok((file, newest)) = outcome {
                             return writer(Arc::new(file), newest);
                         }
                         tokio::time::sleep(RETRY_INTERVAL).await;
                     }
                 };
-                background.spawn(opened.then(CheckpointWriter::run));
+                background.spawn(open_with_retries.then(CheckpointWriter::run));
             }
         }
     }

@@ -62,8 +62,18 @@ impl HttpLimits {
     };
 }
 
-/// The portal's ports with their counters: the internal port, then the self-service port.
-pub(super) type PortalListeners = [(Option<TcpListener>, Arc<PortCounters>); 2];
+/// The portal's two ports, before they are served.
+pub(super) struct PortalListeners {
+    pub(super) internal: PortalListener,
+    pub(super) self_service: PortalListener,
+}
+
+/// One of the portal's ports, with its counters.
+pub(super) struct PortalListener {
+    /// The listening socket; `None` if the port is disabled.
+    pub(super) socket: Option<TcpListener>,
+    pub(super) counters: Arc<PortCounters>,
+}
 
 /// The ways to log in to the portal other than with a certificate.
 #[derive(Default)]
@@ -90,9 +100,15 @@ impl PortalPages {
     /// Serves all later requests, also those on open connections, with these settings.
     pub(super) fn publish(&self, server: &Server, config: &PortalConfig, logins: &PortalLogins) {
         for port in &self.ports {
-            let own_url = config.self_service_url.as_ref().filter(|_| port.self_service_only);
+            let url = if port.self_service_only
+                && let Some(own_url) = &config.self_service_url
+            {
+                own_url.clone()
+            } else {
+                config.url.clone().unwrap_or_default()
+            };
             let pages = router(Portal {
-                url: own_url.or(config.url.as_ref()).cloned().unwrap_or_default(),
+                url,
                 notice: config.notice.clone(),
                 help_desk: config.help_desk.clone(),
                 branding: config.branding.clone(),
@@ -116,20 +132,24 @@ impl Server {
     /// Publish the pages before the future is polled.
     pub(super) fn portal_server(
         &self,
-        [internal, self_service]: PortalListeners,
+        listeners: PortalListeners,
         renewal: &TlsReloader,
-        SharedApi { routes, rpc, bearer }: SharedApi,
+        shared_api: SharedApi,
         running: &RunningServices,
         drained: watch::Receiver<bool>,
     ) -> (PortalPages, impl Future<Output = ()> + Send + use<>) {
+        let SharedApi { routes, rpc, bearer } = shared_api;
         let max_requests = self.config.limits.max_requests;
         let api = self.guard().with_caller_limits(CallerLimits::new(max_requests)).layer(routes);
         let api = ObserveLayer::new(rpc, max_requests).layer(api);
 
         let mut ports = Vec::new();
-        let mut served = Vec::new();
-        for ((listener, counters), self_service_only) in [(internal, false), (self_service, true)] {
-            let Some((listener, tls)) = listener.zip(renewal.portal_port()) else { continue };
+        let mut servers = Vec::new();
+        for (listener, self_service_only) in
+            [(listeners.internal, false), (listeners.self_service, true)]
+        {
+            let PortalListener { socket, counters } = listener;
+            let Some((socket, tls)) = socket.zip(renewal.portal_port()) else { continue };
             let port = PortalPort {
                 self_service_only,
                 counters: Arc::clone(&counters),
@@ -137,7 +157,7 @@ impl Server {
                 pages: watch::Sender::default(),
             };
 
-            let connections = incoming(listener, tls, self.browser_options(&port));
+            let connections = incoming(socket, tls, self.browser_options(&port));
             let limits =
                 if self_service_only { HttpLimits::SELF_SERVICE } else { HttpLimits::INTERNAL };
             let current = port.pages.subscribe();
@@ -146,15 +166,15 @@ impl Server {
                     current.borrow().clone().oneshot(request)
                 }));
 
-            served.push(serve_pages(connections, pages, limits, counters, drained.clone()));
+            servers.push(serve_pages(connections, pages, limits, counters, drained.clone()));
             ports.push(port);
         }
 
-        let served = async move {
-            futures::future::join_all(served).await;
+        let serve_all = async move {
+            futures::future::join_all(servers).await;
         };
         let backend = LocalBackend::new(self, api, bearer, running.directory.subscribe());
-        (PortalPages { ports, backend: Arc::new(backend) }, served)
+        (PortalPages { ports, backend: Arc::new(backend) }, serve_all)
     }
 
     fn portal_proxies(&self) -> Vec<std::net::IpAddr> {
@@ -187,14 +207,14 @@ pub async fn serve_pages(
     counters: Arc<PortCounters>,
     mut drained: watch::Receiver<bool>,
 ) {
-    let mut open = JoinSet::new();
+    let mut connection_tasks = JoinSet::new();
     loop {
         let conn = tokio::select! {
             Some(Ok(conn)) = connections.next() => conn,
-            Some(_) = open.join_next() => continue,
+            Some(_) = connection_tasks.join_next() => continue,
             () = wait_for_drain(&mut drained) => break,
         };
-        open.spawn(serve_connection(
+        connection_tasks.spawn(serve_connection(
             conn,
             pages.clone(),
             limits,
@@ -204,7 +224,7 @@ pub async fn serve_pages(
     }
 
     drop(connections);
-    while open.join_next().await.is_some() {}
+    while connection_tasks.join_next().await.is_some() {}
 }
 
 /// Waits until `drained` is set or its sender is dropped.
@@ -229,25 +249,26 @@ async fn serve_connection(
         async move { Ok::<_, Infallible>(answer.await.unwrap_or_else(|never| match never {})) }
     });
 
-    let served = http1::Builder::new()
+    let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(limits.header_timeout)
         .max_header_size(MAX_TOKEN_HEADER_BYTES as usize)
         .max_buf_size(MAX_TOKEN_HEADER_BYTES as usize)
         .serve_connection(TokioIo::new(conn), service);
-    let mut served = std::pin::pin!(served);
+    let mut connection = std::pin::pin!(connection);
 
     let result = tokio::select! {
-        result = &mut served => result,
+        result = &mut connection => result,
         () = wait_for_drain(&mut drained) => {
-            served.as_mut().graceful_shutdown();
-            served.await
+            connection.as_mut().graceful_shutdown();
+            connection.await
         }
         Some(()) = OptionFuture::from(limits.max_age.map(tokio::time::sleep)) => {
             counters.expired.fetch_add(1, Ordering::Relaxed);
-            served.as_mut().graceful_shutdown();
-            // A client that never reads its response would otherwise keep the connection.
-            let Ok(result) = tokio::time::timeout(limits.grace_period, served).await else {
+            connection.as_mut().graceful_shutdown();
+            // Limit the wait, because a client that never reads its response would keep the
+            // connection open.
+            let Ok(result) = tokio::time::timeout(limits.grace_period, connection).await else {
                 return;
             };
             result

@@ -31,14 +31,15 @@ const MAX_PEER_CONNECTIONS_PER_ADDRESS: usize = 64;
 /// HTTP/2 flow control window of each call on the peer port. It is twice the default maximum of
 /// Linux's TCP send buffer, so that only TCP limits the speed of a transfer.
 const PEER_STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// HTTP/2 flow control window of each peer connection. One stalled call cannot use it up.
+/// HTTP/2 flow control window of each peer connection. It is twice a call's window, so that one
+/// stalled call cannot use it up.
 const PEER_CONNECTION_WINDOW_BYTES: u32 = 2 * PEER_STREAM_WINDOW_BYTES;
 /// Maximum number of concurrent client port connections whose client has not authenticated.
 /// `ANONYMOUS_CONNECTION_DIVISOR` also limits them to a fraction of all connections. This reserves
 /// capacity for authenticated clients.
 const MAX_ANONYMOUS_CONNECTIONS: usize = 256;
 const ANONYMOUS_CONNECTION_DIVISOR: usize = 4;
-/// Maximum number of those connections from one address. Many devices may share an address.
+/// Maximum number of anonymous connections from one address. Many devices may share an address.
 const MAX_ANONYMOUS_CONNECTIONS_PER_ADDRESS: usize = 64;
 /// Maximum age of a client port connection without a client certificate. It does not exceed the
 /// maximum age of an access token.
@@ -52,9 +53,10 @@ impl Server {
         counters: Arc<ConnectionCounters>,
         renewal: &TlsReloader,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let options = self.incoming_options(MAX_PEER_CONNECTIONS, counters);
-        let options =
-            IncomingOptions { max_per_address: MAX_PEER_CONNECTIONS_PER_ADDRESS, ..options };
+        let options = IncomingOptions {
+            max_per_address: MAX_PEER_CONNECTIONS_PER_ADDRESS,
+            ..self.incoming_options(MAX_PEER_CONNECTIONS, counters)
+        };
 
         let _consensus_runtime = self.node.runtime().enter();
         let connections = incoming(listener, renewal.peer_port(), options);
@@ -83,10 +85,10 @@ impl Server {
         listener: TcpListener,
         renewal: &TlsReloader,
         counters: Arc<ConnectionCounters>,
-        SharedApi { routes, rpc, bearer }: SharedApi,
+        api: SharedApi,
         mut drain: watch::Receiver<bool>,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let options = self.incoming_options(self.config.limits.max_connections, counters);
+        let SharedApi { routes, rpc, bearer } = api;
         let mut device_proxies = self.config.client_proxies.clone();
         device_proxies.retain(|proxy| !self.config.client_proxies_for_users.contains(proxy));
         let options = IncomingOptions {
@@ -95,7 +97,7 @@ impl Server {
             proxies: self.config.client_proxies.clone(),
             proxy_protocol: true,
             device_proxies,
-            ..options
+            ..self.incoming_options(self.config.limits.max_connections, counters)
         };
 
         let enrolment = EnrolmentLayer::new(&self.context, Arc::clone(&self.sealing), rpc.clone());
@@ -120,8 +122,8 @@ impl Server {
                 drop(drain.wait_for(|drained| *drained).await);
             };
 
-            let served = server.serve_with_incoming_shutdown(connections, drained).await;
-            if let Err(error) = served {
+            let outcome = server.serve_with_incoming_shutdown(connections, drained).await;
+            if let Err(error) = outcome {
                 tracing::error!(
                     %error,
                     event = "server.client_port_stopped",
@@ -167,11 +169,10 @@ impl Server {
         let address = portal.and_then(|listener| listener.local_addr().ok());
         let host = host_of(&self.config.client_address);
         let url = address.map(|address| format!("https://{}", host_and_port(host, address.port())));
-        let portal = url.zip(renewal.portal_fingerprint());
-        LoginServices {
-            portal: portal.map(|(url, fingerprint)| OwnPortal { url, fingerprint }),
-            directory: running.directory.clone(),
-        }
+        let portal = url
+            .zip(renewal.portal_fingerprint())
+            .map(|(url, fingerprint)| OwnPortal { url, fingerprint });
+        LoginServices { portal, directory: running.directory.clone() }
     }
 
     /// Returns all services of the client port: the API, health checking and reflection.
@@ -197,9 +198,9 @@ impl Server {
             tester: Some(crate::connection_test::ConnectionTester::new(Arc::clone(renewal))),
         };
 
-        let describe =
+        let descriptors_error =
             |error: tonic_reflection::server::Error| ServeError::Descriptors(error.to_string());
-        let reflection = || {
+        let reflection_builder = || {
             tonic_reflection::server::Builder::configure()
                 .register_file_descriptor_set(descriptors.clone())
         };
@@ -207,7 +208,7 @@ impl Server {
 
         Ok(api_routes(services)
             .add_service(tonic_health::pb::health_server::HealthServer::new(health))
-            .add_service(reflection().build_v1().map_err(describe)?)
-            .add_service(reflection().build_v1alpha().map_err(describe)?))
+            .add_service(reflection_builder().build_v1().map_err(descriptors_error)?)
+            .add_service(reflection_builder().build_v1alpha().map_err(descriptors_error)?))
     }
 }

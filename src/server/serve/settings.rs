@@ -26,7 +26,7 @@ use super::portal::{PortalLogins, PortalPages};
 use super::secrets::SecretStore;
 use crate::background_tasks::StatePoller;
 use crate::backups::BackupScheduler;
-use crate::checkpoints::{CheckpointFileError, access};
+use crate::checkpoints::{CheckpointFileError, run_file_access};
 use crate::config::backup::BackupConfig;
 use crate::config::feeds::{RecordsFile, SyslogConfig, WebhookConfig};
 use crate::config::mail::MailConfig;
@@ -47,8 +47,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the opening of the spool may delay the other groups. It continues afterwards.
 const SPOOL_OPEN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of threads that wait for the records file, and for the spool. Each change of the
-/// setting during a hang leaves up to two of them behind.
+/// Maximum number of threads that wait for the records file. The spool has a separate limit of the
+/// same size. While a file system hangs, each change of the setting leaves up to two threads
+/// blocked.
 const MAX_FILE_THREADS: usize = 8;
 
 /// An attempt to open the spool, which also returns its newest checkpoint.
@@ -101,19 +102,19 @@ pub(super) struct SettingsApplier<'a> {
     settings: Settings,
     /// The revision of `settings`; `None` before they were first read.
     revision: Option<u64>,
-    /// The newest audit record from before `settings` were last found to be current.
+    /// The sequence number of the newest audit record just before the settings were last read.
     audit_head: u64,
     units: BTreeMap<SettingGroup, Unit>,
-    /// The spool and the task that fills it. Once opened, they outlast changes of the syslog
-    /// server, so that no change can skip the comparison of the audit log with the spool's
+    /// The spool and the task that fills it. Once opened, both stay when the syslog server is
+    /// changed. A change could otherwise skip the comparison of the audit log with the spool's
     /// checkpoint.
     spool: Option<OpenSpool>,
     /// The attempt to open the spool that has not finished yet.
     spool_opening: Option<SpoolOpening>,
     spool_threads: Bulkhead,
     records_threads: Bulkhead,
-    /// The port for network unlock. It outlasts changes of the groups and the networks, so that
-    /// held requests do too.
+    /// The port for network unlock. It stays open when the permitted groups or networks change, so
+    /// that a change does not abort held requests.
     unlock_port: Option<UnlockPort>,
     retry_at: Instant,
 }
@@ -157,7 +158,8 @@ impl<'a> SettingsApplier<'a> {
         }
     }
 
-    /// Applies the settings once, unless `stop` completes while that waits for a file system.
+    /// Applies the settings once. Gives up if `stop` completes while the work waits for a file
+    /// system.
     pub(super) async fn apply_unless(&mut self, stop: impl Future<Output = ()>) {
         tokio::select! {
             biased;
@@ -188,33 +190,45 @@ impl<'a> SettingsApplier<'a> {
 
             if is_changed {
                 unit.tasks.shutdown().await;
+
+                // If a forwarding destination's settings have changed, announce the change to the
+                // former destination.
                 let old = self.running.forwarders.lock().remove(&group);
-                if let Some(old) = old.filter(|_| input.settings != unit.input.settings) {
+                if input.settings != unit.input.settings
+                    && let Some(old) = old
+                {
                     let tls = Arc::clone(&self.renewal);
                     old.announce(group, sequences.clone(), tls, &mut unit.announcements);
                 }
 
                 unit.input = input;
-                let started = self.start(group, &mut unit);
-                unit.unmet = started.as_ref().ok().cloned().flatten();
-                unit.problem = started.err().map(|error| error.to_string());
-                are_pages_outdated |= matches!(group, SettingGroup::Login | SettingGroup::Portal);
+                (unit.unmet, unit.problem) = match self.start(group, &mut unit) {
+                    Ok(prerequisite) => (prerequisite, None),
+                    Err(error) => (None, Some(error.to_string())),
+                };
+                if matches!(group, SettingGroup::Login | SettingGroup::Portal) {
+                    are_pages_outdated = true;
+                }
             }
 
-            if let Some(unmet) = unit.unmet.clone().filter(|_| is_changed || is_retry) {
-                unit.problem = self.meet(unmet, &mut unit.tasks).await.err();
-                unit.unmet = unit.unmet.filter(|_| unit.problem.is_some());
+            if (is_changed || is_retry)
+                && let Some(unmet) = unit.unmet.clone()
+            {
+                unit.problem = self.meet_prerequisite(unmet, &mut unit.tasks).await.err();
+                if unit.problem.is_none() {
+                    unit.unmet = None;
+                }
             }
 
             if group == SettingGroup::NetworkUnlock
                 && (is_changed || is_retry || self.unlock_port.is_some())
             {
-                let applied = self.apply_network_unlock().await;
-                is_announcing = applied == Ok(false);
-                unit.problem = applied.err();
+                let outcome = self.apply_network_unlock().await;
+                is_announcing = outcome == Ok(false);
+                unit.problem = outcome.err();
             }
 
-            self.report(group, unit.problem.as_ref());
+            self.report_problem(group, unit.problem.as_ref());
             self.units.insert(group, unit);
         }
 
@@ -225,13 +239,16 @@ impl<'a> SettingsApplier<'a> {
             self.retry_at = Instant::now() + RETRY_INTERVAL;
         }
 
-        // A revision is reported only once its secrets would outlast a restart.
+        // Store the secrets before the revision is reported as applied, so that a reported revision
+        // still works after a restart.
         self.secrets.store(&self.server.context, self.renewal.identity()).await;
 
-        // `settings set` reports the result of the test write, once the revision is reported.
+        // Do not report the revision until the test write to the backup location has finished.
+        // `settings set` shows the result of that write as soon as the revision is reported.
         if self.running.backups.lock().as_ref().is_some_and(|backups| !backups.is_tested()) {
             return;
         }
+        // Do not report the revision while the address for network unlock is first being published.
         // An agent that binds right after `settings set` must get the addresses of all servers.
         if is_announcing {
             return;
@@ -258,25 +275,27 @@ impl<'a> SettingsApplier<'a> {
         }
     }
 
-    /// Reads the settings. Returns a range of audit records that includes those of all changes
-    /// since the previous call.
+    /// Reads the settings. Returns a range of audit sequence numbers that includes the records of
+    /// all changes of the settings since the previous call.
     fn read_settings(&mut self) -> Result<RangeInclusive<u64>, StoreError> {
         let view = self.server.node.state_store();
-        let head = || StateMeta::load(view).map(|meta| meta.audit.sequence);
-        let first = std::mem::replace(&mut self.audit_head, head()?).saturating_add(1);
+        let read_audit_head = || StateMeta::load(view).map(|meta| meta.audit.sequence);
+        let previous_head = std::mem::replace(&mut self.audit_head, read_audit_head()?);
+        let first = previous_head.saturating_add(1);
 
-        // The revision is read first, so the settings are at least as new.
+        // Read the revision before the settings, so that the settings are at least as new as the
+        // revision.
         let revision = Some(query::settings_revision(view)?);
         if revision != self.revision {
             self.settings = query::settings(view, &SettingGroup::ALL)?;
             self.revision = revision;
         }
 
-        Ok(first..=head()?)
+        Ok(first..=read_audit_head()?)
     }
 
     /// Logs a group's problem and its end, and records it for the status and the metrics.
-    fn report(&self, group: SettingGroup, problem: Option<&String>) {
+    fn report_problem(&self, group: SettingGroup, problem: Option<&String>) {
         let mut problems = self.running.problems.lock();
         match problem {
             Some(error) if problems.get(&group) != Some(error) => {
@@ -288,10 +307,13 @@ impl<'a> SettingsApplier<'a> {
                 );
                 problems.insert(group, error.clone());
             }
-            None if problems.remove(&group).is_some() => {
-                tracing::info!(group = group.as_str(), "a group of settings is applied again");
+            Some(_) => {}
+            None => {
+                let had_problem = problems.remove(&group).is_some();
+                if had_problem {
+                    tracing::info!(group = group.as_str(), "a group of settings is applied again");
+                }
             }
-            Some(_) | None => {}
         }
     }
 
@@ -310,8 +332,10 @@ impl<'a> SettingsApplier<'a> {
             SettingGroup::Device | SettingGroup::Retention | SettingGroup::User => return Ok(None),
             SettingGroup::RecordsFile => {
                 let file = RecordsFile::read(reader, &ReservedPaths::of(&self.server.config))?;
-                let transport = |file| ForwardTransport::File(file, self.records_threads.clone());
-                (file.clone().map(transport), file.map(Prerequisite::WritableFile))
+                let transport = file
+                    .clone()
+                    .map(|file| ForwardTransport::File(file, self.records_threads.clone()));
+                (transport, file.map(Prerequisite::WritableFile))
             }
             SettingGroup::Syslog => {
                 *self.running.syslog.lock() = None;
@@ -320,11 +344,10 @@ impl<'a> SettingsApplier<'a> {
                 let client =
                     config.map(|syslog| Arc::new(SyslogClient::new(syslog.target, syslog.ca)));
                 let fault = Arc::new(self.server.node.faults().reporter(FaultKind::SyslogSpool));
-                let transport = |client| ForwardTransport::Syslog(client, self.syslog_origin());
-                (
-                    client.clone().map(transport),
-                    client.map(|client| Prerequisite::Spool(client, fault)),
-                )
+                let transport = client
+                    .clone()
+                    .map(|client| ForwardTransport::Syslog(client, self.syslog_origin()));
+                (transport, client.map(|client| Prerequisite::Spool(client, fault)))
             }
             SettingGroup::Webhook => {
                 let webhook =
@@ -339,8 +362,14 @@ impl<'a> SettingsApplier<'a> {
                 self.running.mailer.lock().clone_from(&mailer);
                 (mailer.map(ForwardTransport::Mail), None)
             }
-            SettingGroup::Backup => return self.start_backups(reader, tasks).map(|()| None),
-            SettingGroup::Login => return self.start_logins(reader, tasks).map(|()| None),
+            SettingGroup::Backup => {
+                self.start_backups(reader, tasks)?;
+                return Ok(None);
+            }
+            SettingGroup::Login => {
+                self.start_logins(reader, tasks)?;
+                return Ok(None);
+            }
             SettingGroup::Portal => return self.start_portal(reader),
             // `apply_network_unlock` applies this group without a restart.
             SettingGroup::NetworkUnlock => return Ok(None),
@@ -372,7 +401,8 @@ impl<'a> SettingsApplier<'a> {
 
         let Ok(Some(config)) = config else {
             BackupScheduler::clear_faults(context.consensus().faults());
-            return config.map(drop);
+            config?;
+            return Ok(());
         };
 
         let service = BackupService::new(Arc::clone(context), Arc::clone(sealing));
@@ -420,7 +450,8 @@ impl<'a> SettingsApplier<'a> {
     ) -> Result<Option<Prerequisite>, ConfigError> {
         self.portal = PortalConfig::default();
 
-        // Without a usable certificate, the portal keeps its URL and presents the host's.
+        // Check the certificate's error last. If the certificate is unusable, the portal then still
+        // gets its URL, and presents the host's certificate.
         let certificate = PortalCertificate::read(reader);
         self.renewal.set_portal_certificate(certificate.as_ref().ok().cloned().flatten());
         self.portal = PortalConfig::read(reader)?;
@@ -476,12 +507,17 @@ impl<'a> SettingsApplier<'a> {
     }
 
     /// Checks or provides a prerequisite. The error is the problem, with the name of its setting.
-    async fn meet(&mut self, unmet: Prerequisite, tasks: &mut JoinSet<()>) -> Result<(), String> {
+    async fn meet_prerequisite(
+        &mut self,
+        unmet: Prerequisite,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<(), String> {
         match unmet {
             Prerequisite::Missing(problem) => Err(problem.to_owned()),
             Prerequisite::Spool(client, fault) => {
-                let opened = self.open_spool(fault).await;
-                let spool = opened
+                let spool = self
+                    .open_spool(fault)
+                    .await
                     .map_err(|reason| format!("audit.syslog: audit.syslog_spool: {reason}"))?;
                 self.send_checkpoints(spool, client, tasks);
                 Ok(())
@@ -492,7 +528,8 @@ impl<'a> SettingsApplier<'a> {
                     Ok(Err(error)) => {
                         Err(format!("audit.records_file: {}: {error}", path.display()))
                     }
-                    // A retry would occupy another thread. The leader reports a file that hangs.
+                    // A timeout counts as success, because each retry would block another thread.
+                    // The leader reports a file that hangs.
                     Ok(Ok(())) | Err(_) => Ok(()),
                 }
             }
@@ -508,7 +545,10 @@ impl<'a> SettingsApplier<'a> {
         let config = &self.server.config;
         let dir = config.audit.syslog_spool.clone();
         let cluster = config.cluster_id;
-        let late = format!("{} has not responded yet", dir.display());
+        let timeout_problem = format!("{} has not responded yet", dir.display());
+
+        // Only the first call waits. Later calls poll the unfinished attempt without delaying the
+        // other groups again.
         let timeout =
             if self.spool_opening.is_some() { Duration::ZERO } else { SPOOL_OPEN_TIMEOUT };
         let threads = self.spool_threads.clone();
@@ -516,16 +556,18 @@ impl<'a> SettingsApplier<'a> {
         let opening = self.spool_opening.get_or_insert_with(|| {
             Box::pin(async move {
                 let spool_dir = dir.clone();
-                let opened =
-                    access(&threads, &fault, &dir, move || Spool::open(&spool_dir, cluster)).await;
-                fault.record(&opened);
-                opened
+                let outcome = run_file_access(&threads, &fault, &dir, move || {
+                    Spool::open(&spool_dir, cluster)
+                })
+                .await;
+                fault.report_or_clear(&outcome);
+                outcome
             })
         });
 
-        let opened = tokio::time::timeout(timeout, opening).await.map_err(|_| late)?;
+        let outcome = tokio::time::timeout(timeout, opening).await.map_err(|_| timeout_problem)?;
         self.spool_opening = None;
-        let (spool, newest) = opened.map_err(|error| error.to_string())?;
+        let (spool, newest) = outcome.map_err(|error| error.to_string())?;
 
         let spool = Arc::new(spool);
         let mut tasks = JoinSet::new();

@@ -36,11 +36,13 @@ impl Server {
             ));
         }
 
-        let authorities = || Arc::clone(&self.credentials.authorities);
-        let peer = PeerApi::new(&self.node, authorities(), Arc::clone(&self.clock));
-        let api = UnsealApi::new(Arc::clone(&self.context), authorities(), service);
-        let renewal = RenewalApi::server(Arc::clone(&self.context), authorities(), tls.renewals());
-        let fence = FenceApi::server(Arc::clone(&self.context), authorities(), self.fence.clone());
+        let clone_authorities = || Arc::clone(&self.credentials.authorities);
+        let peer = PeerApi::new(&self.node, clone_authorities(), Arc::clone(&self.clock));
+        let api = UnsealApi::new(Arc::clone(&self.context), clone_authorities(), service);
+        let renewal =
+            RenewalApi::server(Arc::clone(&self.context), clone_authorities(), tls.renewals());
+        let fence =
+            FenceApi::server(Arc::clone(&self.context), clone_authorities(), self.fence.clone());
 
         Routes::new(peer.into_server())
             .add_service(api.into_server())

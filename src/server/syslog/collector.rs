@@ -74,15 +74,18 @@ async fn write_with_timeout(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     frames: &[u8],
 ) -> Result<(), SyslogClientError> {
-    let ended = tokio::time::timeout(DELIVERY_TIMEOUT, write_and_await_close(stream, frames)).await;
-    Ok(ended.map_err(|_| SyslogClientError::Timeout)??)
+    tokio::time::timeout(DELIVERY_TIMEOUT, write_and_await_close(stream, frames))
+        .await
+        .map_err(|_| SyslogClientError::Timeout)??;
+    Ok(())
 }
 
 /// Writes all frames, shuts down the write side and waits for the server to close the connection.
 ///
-/// Closing a socket with unread data resets the connection, which reveals a server that crashed. A
-/// socket that was closed before any data arrived causes no reset, so the connection must first
-/// stay open for longer than the data takes to arrive.
+/// A server that closes its socket with unread data resets the connection, which reveals that the
+/// data was lost. A server that closes its socket before any data has arrived causes no reset. To
+/// detect that case too, this function first requires the connection to stay open for longer than
+/// the data takes to arrive.
 async fn write_and_await_close(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     frames: &[u8],
@@ -91,8 +94,8 @@ async fn write_and_await_close(
     stream.flush().await?;
 
     let mut buffer = [0; 1024];
-    if let Ok(early) = tokio::time::timeout(EARLY_CLOSE_WINDOW, stream.read(&mut buffer)).await
-        && early? == 0
+    if let Ok(early_read) = tokio::time::timeout(EARLY_CLOSE_WINDOW, stream.read(&mut buffer)).await
+        && early_read? == 0
     {
         let problem = "the syslog server closed the connection too early";
         return Err(io::Error::new(io::ErrorKind::ConnectionAborted, problem));

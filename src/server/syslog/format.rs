@@ -25,8 +25,14 @@ pub(super) struct Header<'a> {
     pub(super) kind: &'a str,
 }
 
-/// A structured data element of a syslog message: its SD-ID and its parameters as names and values.
-type Element<'a> = (&'a str, &'a [(&'a str, &'a str)]);
+/// A structured data element of a syslog message.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Element<'a> {
+    /// The SD-ID.
+    id: &'a str,
+    /// The parameters as names and values.
+    values: &'a [(&'a str, &'a str)],
+}
 
 /// The syslog header fields that identify the sending server: its host name and process id.
 #[derive(Debug, Clone)]
@@ -37,7 +43,7 @@ pub(in super::super) struct SyslogOrigin {
 
 impl SyslogOrigin {
     /// Formats an audit record as a length-prefixed syslog message whose text is the record's JSON.
-    pub(in super::super) fn record(
+    pub(in super::super) fn format_record(
         &self,
         cluster: ClusterId,
         record: &AuditRecord,
@@ -64,13 +70,17 @@ impl SyslogOrigin {
             ("outcome", record.outcome.as_str()),
         ];
 
-        framed(message(&header, &[(SD_ID, &values)], json).as_bytes())
+        let element = Element { id: SD_ID, values: &values };
+        framed(format_message(&header, &[element], json).as_bytes())
     }
 
     /// Formats a checkpoint as a syslog message, without a length prefix. The text is exactly the
     /// line of the checkpoint file, without the newline, so that it can be verified unchanged after
     /// extraction from the syslog server's log.
-    pub(super) fn message(&self, checkpoint: &Checkpoint) -> Result<Vec<u8>, serde_json::Error> {
+    pub(super) fn format_checkpoint(
+        &self,
+        checkpoint: &Checkpoint,
+    ) -> Result<Vec<u8>, serde_json::Error> {
         let line = checkpoint.to_line()?;
         let head = checkpoint.fields.head;
         let time = rfc3339(checkpoint.fields.time);
@@ -95,7 +105,8 @@ impl SyslogOrigin {
             ("hash", hash.as_str()),
         ];
 
-        Ok(message(&header, &[(SD_ID, &values)], line.trim_end()).into_bytes())
+        let element = Element { id: SD_ID, values: &values };
+        Ok(format_message(&header, &[element], line.trim_end()).into_bytes())
     }
 }
 
@@ -111,7 +122,7 @@ pub(crate) fn test_message(now: Timestamp) -> Vec<u8> {
         kind: "test",
     };
 
-    framed(message(&header, &[], "An administrator has tested this connection.").as_bytes())
+    framed(format_message(&header, &[], "An administrator has tested this connection.").as_bytes())
 }
 
 /// Formats a time as RFC 3339 in UTC. Returns `None` if it is out of range.
@@ -122,8 +133,10 @@ fn rfc3339(time: Timestamp) -> Option<String> {
 
 /// Formats a syslog message (RFC 5424) from its header, structured data and text. The text has no
 /// byte order mark, which would end up in the extracted line and is not needed for plain ASCII.
-pub(super) fn message(header: &Header<'_>, data: &[Element<'_>], text: &str) -> String {
+pub(super) fn format_message(header: &Header<'_>, data: &[Element<'_>], text: &str) -> String {
     let mut message = format!("<{}>1 {}", header.priority, header.time.unwrap_or("-"));
+
+    // Each field is paired with its maximum length from RFC 5424.
     let fields =
         [(header.host, 255), (header.program, 48), (header.process, 128), (header.kind, 32)];
     for (field, max_len) in fields {
@@ -132,11 +145,11 @@ pub(super) fn message(header: &Header<'_>, data: &[Element<'_>], text: &str) -> 
     }
 
     message.push(' ');
-    for (name, values) in data {
+    for element in data {
         // The names are our own constants. Only the values need escaping.
         message.push('[');
-        message.push_str(name);
-        for (name, value) in *values {
+        message.push_str(element.id);
+        for (name, value) in element.values {
             message.push(' ');
             message.push_str(name);
             message.push_str("=\"");
@@ -203,20 +216,20 @@ mod tests {
             kind: "ID47",
             ..NONE
         };
-        let first: Element<'_> = (
-            "exampleSDID@32473",
-            &[("iut", "3"), ("eventSource", "Application"), ("eventID", "1011")],
-        );
-        let second: Element<'_> = ("examplePriority@32473", &[("class", "high")]);
+        let first = Element {
+            id: "exampleSDID@32473",
+            values: &[("iut", "3"), ("eventSource", "Application"), ("eventID", "1011")],
+        };
+        let second = Element { id: "examplePriority@32473", values: &[("class", "high")] };
 
         assert_eq!(
-            message(&header, &[first], "An application event log entry..."),
+            format_message(&header, &[first], "An application event log entry..."),
             "<165>1 2003-10-11T22:14:15.003Z mymachine.example.com evntslog - ID47 \
              [exampleSDID@32473 iut=\"3\" eventSource=\"Application\" eventID=\"1011\"] \
              An application event log entry..."
         );
         assert_eq!(
-            message(&header, &[first, second], ""),
+            format_message(&header, &[first, second], ""),
             "<165>1 2003-10-11T22:14:15.003Z mymachine.example.com evntslog - ID47 \
              [exampleSDID@32473 iut=\"3\" eventSource=\"Application\" eventID=\"1011\"]\
              [examplePriority@32473 class=\"high\"]"
@@ -224,7 +237,7 @@ mod tests {
 
         let header = Header { priority: 34, program: "su", ..header };
         assert_eq!(
-            message(&header, &[], "'su root' failed for lonvick on /dev/pts/8"),
+            format_message(&header, &[], "'su root' failed for lonvick on /dev/pts/8"),
             "<34>1 2003-10-11T22:14:15.003Z mymachine.example.com su - ID47 - \
              'su root' failed for lonvick on /dev/pts/8"
         );
@@ -232,14 +245,14 @@ mod tests {
 
     #[test]
     fn values_are_escaped_and_header_fields_are_sanitised() {
-        let data: Element<'_> = ("x@1", &[("a", r#"1"2\3]4"#)]);
-        assert_eq!(message(&NONE, &[data], ""), r#"<165>1 - - - - - [x@1 a="1\"2\\3\]4"]"#);
+        let data = Element { id: "x@1", values: &[("a", r#"1"2\3]4"#)] };
+        assert_eq!(format_message(&NONE, &[data], ""), r#"<165>1 - - - - - [x@1 a="1\"2\\3\]4"]"#);
 
         let long = "x".repeat(300);
         let header =
             Header { host: &long, program: "a b\n<34>1", process: "\u{e9}", kind: &long, ..NONE };
         let expected = format!("<165>1 - {} ab<34>1 - {} -", "x".repeat(255), "x".repeat(32));
-        assert_eq!(message(&header, &[], ""), expected);
+        assert_eq!(format_message(&header, &[], ""), expected);
     }
 
     #[test]
@@ -260,7 +273,7 @@ mod tests {
         };
         let origin = SyslogOrigin { host: "keys2.example.org".to_owned(), process: 4711 };
 
-        let message = String::from_utf8(origin.message(&checkpoint).unwrap()).unwrap();
+        let message = String::from_utf8(origin.format_checkpoint(&checkpoint).unwrap()).unwrap();
         let (header, text) = message.split_once("] ").unwrap();
 
         let expected = format!(

@@ -50,6 +50,22 @@ struct Queue {
     next: u64,
 }
 
+/// A checkpoint that was read from the spool.
+#[derive(Debug)]
+pub(super) struct SpooledCheckpoint {
+    /// The number of its spool file.
+    pub(super) number: u64,
+    pub(super) checkpoint: Checkpoint,
+}
+
+/// The numbers of the checkpoints in the spool directory.
+struct SpoolFiles {
+    /// The waiting checkpoints, in ascending order.
+    waiting: Vec<u64>,
+    /// The newest checkpoint that was sent; `None` if none was.
+    sent: Option<u64>,
+}
+
 /// Exclusive lock on the spool directory, held until it is dropped.
 #[derive(Debug)]
 pub(in super::super) struct Lock(
@@ -79,7 +95,7 @@ impl Spool {
         dir: &Path,
         cluster: ClusterId,
     ) -> Result<(Self, Option<Checkpoint>), CheckpointFileError> {
-        create_dir(dir).map_err(|source| io(dir, source))?;
+        create_dir(dir).map_err(|source| io_error(dir, source))?;
         let lock = lock(dir)?;
         let spool = Self {
             dir: dir.to_owned(),
@@ -92,7 +108,7 @@ impl Spool {
             lock: Mutex::new(Some(lock)),
         };
 
-        let (waiting, sent) = spool.list()?;
+        let SpoolFiles { waiting, sent } = spool.list()?;
         let mut newest = None;
         let mut queue = Queue { next: 1, ..Queue::default() };
         if let Some(number) = sent {
@@ -113,26 +129,29 @@ impl Spool {
         Ok((spool, newest))
     }
 
-    /// Returns the numbers of the waiting checkpoints in ascending order, and that of the newest
-    /// sent one. Removes the leftovers of a crash.
-    fn list(&self) -> Result<(Vec<u64>, Option<u64>), CheckpointFileError> {
-        let failed = |source| io(&self.dir, source);
+    /// Lists the checkpoints in the spool directory. Removes the leftovers of a crash.
+    fn list(&self) -> Result<SpoolFiles, CheckpointFileError> {
+        let directory_error = |source| io_error(&self.dir, source);
         let mut waiting = Vec::new();
         let mut sent = Vec::new();
 
-        for entry in std::fs::read_dir(&self.dir).map_err(failed)? {
-            let path = entry.map_err(failed)?.path();
+        for entry in std::fs::read_dir(&self.dir).map_err(directory_error)? {
+            let path = entry.map_err(directory_error)?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let (stem, kind) = name.rsplit_once('.').unwrap_or((name, ""));
-            let number = stem.parse::<u64>().ok().filter(|_| stem.len() == 20);
+
+            // `path_of` pads the number to 20 digits.
+            let number = if stem.len() == 20 { stem.parse::<u64>().ok() } else { None };
             match (number, kind) {
                 (Some(number), WAITING) => waiting.push(number),
                 (Some(number), SENT) => sent.push((number, path)),
                 (Some(_), DAMAGED) => {}
-                (None, "tmp") => std::fs::remove_file(&path).map_err(|source| io(&path, source))?,
+                (None, "tmp") => {
+                    std::fs::remove_file(&path).map_err(|source| io_error(&path, source))?
+                }
                 _ => {
                     let problem = "not a spool file: give the spool a directory of its own";
-                    return Err(io(&path, std::io::Error::other(problem)));
+                    return Err(io_error(&path, std::io::Error::other(problem)));
                 }
             }
         }
@@ -144,7 +163,7 @@ impl Spool {
             remove(&path)?;
         }
 
-        Ok((waiting, newest.map(|(number, _)| number)))
+        Ok(SpoolFiles { waiting, sent: newest.map(|(number, _)| number) })
     }
 
     fn path_of(&self, number: u64, kind: &str) -> PathBuf {
@@ -155,7 +174,7 @@ impl Spool {
         let mut line = Vec::new();
         File::open(path)
             .and_then(|file| file.take(MAX_LINE_BYTES.saturating_add(2)).read_to_end(&mut line))
-            .map_err(|source| io(path, source))?;
+            .map_err(|source| io_error(path, source))?;
 
         let line = line.strip_suffix(b"\n").unwrap_or(&line);
         let checkpoint = Checkpoint::from_line(line)
@@ -190,8 +209,8 @@ impl Spool {
                     event = "syslog.spool_file_corrupt",
                     "a checkpoint in the syslog spool is corrupt; renaming its file"
                 );
-                let aside = self.path_of(number, DAMAGED);
-                std::fs::rename(&path, &aside).map_err(|source| io(&path, source))?;
+                let damaged_path = self.path_of(number, DAMAGED);
+                std::fs::rename(&path, &damaged_path).map_err(|source| io_error(&path, source))?;
                 self.lost.fetch_add(1, Ordering::Relaxed);
                 Ok(None)
             }
@@ -203,14 +222,14 @@ impl Spool {
     pub(super) fn oldest(
         &self,
         limit: usize,
-    ) -> Result<Vec<(u64, Checkpoint)>, CheckpointFileError> {
+    ) -> Result<Vec<SpooledCheckpoint>, CheckpointFileError> {
         let numbers: Vec<u64> =
             self.queue.lock().waiting.iter().take(limit).map(|entry| entry.number).collect();
 
         let mut checkpoints = Vec::with_capacity(numbers.len());
         for number in numbers {
             match self.load(number)? {
-                Some(checkpoint) => checkpoints.push((number, checkpoint)),
+                Some(checkpoint) => checkpoints.push(SpooledCheckpoint { number, checkpoint }),
                 None => self.forget(&[number]),
             }
         }
@@ -224,7 +243,7 @@ impl Spool {
 
         let from = self.path_of(newest, WAITING);
         let to = self.path_of(newest, SENT);
-        std::fs::rename(&from, &to).map_err(|source| io(&from, source))?;
+        std::fs::rename(&from, &to).map_err(|source| io_error(&from, source))?;
 
         let previous = self.queue.lock().sent.replace(newest);
         for number in numbers.iter().filter(|number| **number != newest) {
@@ -244,8 +263,8 @@ impl Spool {
         self.count.send_replace(queue.waiting.len());
     }
 
-    /// Moves the directory lock to the task that drains the spool. A stopped server then no longer
-    /// blocks the next one, even if its metrics are still referenced.
+    /// Hands the directory lock to the caller, who keeps it with the spool's tasks. The lock is
+    /// then released when the server stops, even if the metrics still refer to the spool.
     pub(in super::super) fn take_lock(&self) -> Option<Lock> {
         self.lock.lock().take()
     }
@@ -285,8 +304,8 @@ impl CheckpointSink for Spool {
         &self.dir
     }
 
-    /// Adds a checkpoint. If the spool is full, replaces the newest waiting one, because the new
-    /// checkpoint covers everything that it covered.
+    /// Adds a checkpoint. If the spool is full, the new checkpoint replaces the newest waiting
+    /// checkpoint, because it covers all the audit records that the replaced checkpoint covered.
     fn append(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointFileError> {
         let number = {
             let mut queue = self.queue.lock();
@@ -296,9 +315,9 @@ impl CheckpointSink for Spool {
         };
 
         let path = self.path_of(number, WAITING);
-        let line = checkpoint.to_line().map_err(|error| io(&path, error.into()))?;
+        let line = checkpoint.to_line().map_err(|error| io_error(&path, error.into()))?;
         // Write outside the lock, so that readers of the queue never wait for the disk.
-        StdFs.write_atomically(&path, line.as_bytes()).map_err(|source| io(&path, source))?;
+        StdFs.write_atomically(&path, line.as_bytes()).map_err(|source| io_error(&path, source))?;
 
         let displaced = {
             let mut queue = self.queue.lock();
@@ -325,23 +344,23 @@ fn create_dir(dir: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Locks the directory itself. A lock file would stay open, and closing a file on a mount that
-/// hangs blocks the exit of the process and the start of its children. Closing a directory does
-/// not.
+/// Locks the directory itself instead of a lock file. A lock file would stay open, and closing a
+/// file on a mount that hangs blocks the exit of the process and the start of its children. Closing
+/// a directory does not block.
 fn lock(dir: &Path) -> Result<Lock, CheckpointFileError> {
-    let file = File::open(dir).map_err(|source| io(dir, source))?;
-    file.try_lock().map_err(|error| io(dir, error.into()))?;
+    let file = File::open(dir).map_err(|source| io_error(dir, source))?;
+    file.try_lock().map_err(|error| io_error(dir, error.into()))?;
     Ok(Lock(file))
 }
 
 /// Removes a spool file. Succeeds if the file does not exist.
 fn remove(path: &Path) -> Result<(), CheckpointFileError> {
     match std::fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(io(path, error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(io_error(path, error)),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
-fn io(path: &Path, source: std::io::Error) -> CheckpointFileError {
+fn io_error(path: &Path, source: std::io::Error) -> CheckpointFileError {
     CheckpointFileError::Io { path: path.to_owned(), source }
 }

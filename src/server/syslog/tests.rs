@@ -1,9 +1,9 @@
 use std::path::Path;
 
-use holdfast_client::evidence::Checkpoint;
 use holdfast_core::crypto::testing::{CLUSTER, TestCa};
 use holdfast_core::domain::ClusterId;
 
+use super::spool::SpooledCheckpoint;
 use super::*;
 use crate::checkpoints::tests::checkpoint;
 
@@ -12,12 +12,12 @@ fn find(dir: &Path) -> (Spool, u64) {
     (spool, newest.map_or(0, |newest| newest.fields.head.sequence))
 }
 
-fn sequences(batch: &[(u64, Checkpoint)]) -> Vec<u64> {
-    batch.iter().map(|(_, checkpoint)| checkpoint.fields.head.sequence).collect()
+fn sequences(batch: &[SpooledCheckpoint]) -> Vec<u64> {
+    batch.iter().map(|spooled| spooled.checkpoint.fields.head.sequence).collect()
 }
 
-fn numbers(batch: &[(u64, Checkpoint)]) -> Vec<u64> {
-    batch.iter().map(|(number, _)| *number).collect()
+fn numbers(batch: &[SpooledCheckpoint]) -> Vec<u64> {
+    batch.iter().map(|spooled| spooled.number).collect()
 }
 
 #[test]

@@ -19,17 +19,17 @@ use holdfast_service::{Changed, DeviceFilter, KnownDevice, ServiceError};
 handlers! {
     DenyCertificate(DenyCertificateRequest) => deny;
     AllowCertificate(AllowCertificateRequest);
-    ListDenials(ListDenialsRequest) => denials;
-    GetDevice(GetDeviceRequest) => device;
-    ListDevices(ListDevicesRequest) => devices;
+    ListDenials(ListDenialsRequest) => list_denials;
+    GetDevice(GetDeviceRequest) => get_device;
+    ListDevices(ListDevicesRequest) => list_devices;
     ResolveDevice(ResolveDeviceRequest) => resolve_device;
     AddDeviceToGroup(AddDeviceToGroupRequest);
     RegisterDevice(RegisterDeviceRequest);
     RemoveDeviceFromGroup(RemoveDeviceFromGroupRequest);
     OrderRotation(OrderRotationRequest);
-    ListHostNameMatches(ListHostNameMatchesRequest) => host_name_matches;
+    ListHostNameMatches(ListHostNameMatchesRequest) => list_host_name_matches;
     AcceptClock(AcceptClockRequest);
-    ListDeviceGroups(ListDeviceGroupsRequest) => groups;
+    ListDeviceGroups(ListDeviceGroupsRequest) => list_device_groups;
     ListGroups(ListGroupsRequest) => list_groups;
     CreateGroup(CreateGroupRequest);
     DeleteGroup(DeleteGroupRequest) => delete_group;
@@ -40,6 +40,12 @@ pub(in crate::grpc) struct DenyRequest {
     id: RequestId,
     subject: DenialSubject,
     reason: Text,
+}
+
+/// A parsed request for one device.
+pub(in crate::grpc) struct DeviceRequest {
+    device: DeviceId,
+    stale: bool,
 }
 
 /// A parsed request for a page of devices.
@@ -60,47 +66,52 @@ impl Api {
     async fn deny(
         &self,
         permit: Permit,
-        DenyRequest { id, subject, reason }: DenyRequest,
+        request: DenyRequest,
     ) -> Result<v1::DenyCertificateResponse, ServiceError> {
-        let Changed { changed, position } = self.context.deny(&permit, id, subject, reason).await?;
+        let Changed { changed, position } =
+            self.context.deny(&permit, request.id, request.subject, request.reason).await?;
         let position = Some(encode::position(position));
         Ok(v1::DenyCertificateResponse { changed, position })
     }
 
-    async fn denials(
+    async fn list_denials(
         &self,
         permit: Permit,
         page: Page<DenialSubject>,
     ) -> Result<v1::ListDenialsResponse, ServiceError> {
         let after = page.after.clone();
         let limit = page.limit();
-        let stored = self
+        let stored_denials = self
             .context
             .read_linearizable(&permit, move |view| query::denials(view, after.as_ref(), limit))
             .await?;
 
-        let mut named = Vec::new();
-        for denial in &stored {
+        let mut encoded_denials = Vec::new();
+        for denial in &stored_denials {
             let name = match &denial.subject {
                 DenialSubject::Identity(actor) => self.context.login_name(actor)?,
                 DenialSubject::Certificate(_) | DenialSubject::AgentCa(_) => String::new(),
             };
-            named.push((&denial.subject, encode_denial(denial, name)));
+            encoded_denials.push((&denial.subject, encode_denial(denial, name)));
         }
 
-        let (denials, next_page_token) =
-            page.cut(&named, |(_, denial)| denial.clone(), |(subject, _)| (*subject).clone());
+        let (denials, next_page_token) = page.cut(
+            &encoded_denials,
+            |(_, denial)| denial.clone(),
+            |(subject, _)| (*subject).clone(),
+        );
         Ok(v1::ListDenialsResponse { denials, next_page_token })
     }
 
-    async fn groups(
+    async fn list_device_groups(
         &self,
         permit: Permit,
         device: DeviceId,
     ) -> Result<v1::ListDeviceGroupsResponse, ServiceError> {
-        let groups =
-            self.context.read_device(&permit, device, move |view| query::groups_of(view, device));
-        let groups = groups.await?;
+        let groups = self
+            .context
+            .read_device(&permit, device, move |view| query::groups_of(view, device))
+            .await?;
         Ok(v1::ListDeviceGroupsResponse { groups: encode::names(&groups) })
     }
 
@@ -109,22 +120,20 @@ impl Api {
         permit: Permit,
         page: Page<GroupName>,
     ) -> Result<v1::ListGroupsResponse, ServiceError> {
-        let summaries = self.reports.groups(&permit).await?.into_iter();
-        let listed: Vec<_> = summaries
+        let summaries: Vec<_> = self
+            .reports
+            .groups(&permit)
+            .await?
+            .into_iter()
             .filter(|(name, _)| Some(name) > page.after.as_ref())
             .take(page.limit())
             .collect();
 
-        let encode = |(name, group): &(GroupName, GroupSummary)| v1::Group {
-            name: name.to_string(),
-            devices: group.devices,
-            compliant_devices: group.compliant_devices,
-            has_policy: group.has_policy,
-            dual_control: group.dual_control,
-            in_use: group.is_in_use(),
-        };
-
-        let (groups, next_page_token) = page.cut(&listed, encode, |(name, _)| name.clone());
+        let (groups, next_page_token) = page.cut(
+            &summaries,
+            |(name, summary)| encode_group(name, summary),
+            |(name, _)| name.clone(),
+        );
         Ok(v1::ListGroupsResponse { groups, next_page_token })
     }
 
@@ -145,42 +154,38 @@ impl Api {
         let (selected, matches) =
             self.context.resolve_device(&permit, name.clone(), purpose).await?;
 
-        let encode = |known: &KnownDevice| v1::Device {
-            matched_by: encode::match_kind(known.device.matched_by(&name)).into(),
-            volumes: Vec::new(),
-            ..encode_device(known)
-        };
+        let matches = matches
+            .iter()
+            .map(|known_device| v1::Device {
+                matched_by: encode::match_kind(known_device.device.matched_by(&name)).into(),
+                volumes: Vec::new(),
+                ..encode_device(known_device)
+            })
+            .collect();
         Ok(v1::ResolveDeviceResponse {
             device_id: selected.map(|id| id.to_string()).unwrap_or_default(),
-            matches: matches.iter().map(encode).collect(),
+            matches,
         })
     }
 
-    async fn host_name_matches(
+    async fn list_host_name_matches(
         &self,
         permit: Permit,
         page: Page<DeviceId>,
     ) -> Result<v1::ListHostNameMatchesResponse, ServiceError> {
-        let matched = self.reports.host_name_matches(&permit, page.after, page.limit()).await?;
+        let pairs = self.reports.host_name_matches(&permit, page.after, page.limit()).await?;
 
-        let encode = |pair: &HostNameMatch| v1::HostNameMatch {
-            imported_id: pair.imported.to_string(),
-            imported_name: pair.imported_name.clone(),
-            device_id: pair.device.to_string(),
-            host_name: pair.host_name.clone(),
-            ambiguous: pair.is_ambiguous,
-        };
-
-        let (matches, next_page_token) = page.cut(&matched, encode, |pair| pair.imported);
+        let (matches, next_page_token) =
+            page.cut(&pairs, encode_host_name_match, |pair| pair.imported);
         Ok(v1::ListHostNameMatchesResponse { matches, next_page_token })
     }
 
-    async fn device(
+    async fn get_device(
         &self,
         permit: Permit,
-        (device, stale): (DeviceId, bool),
+        request: DeviceRequest,
     ) -> Result<v1::GetDeviceResponse, ServiceError> {
-        let (device, read) = self.context.device(&permit, device, stale).await?;
+        let (device, read) = self.context.device(&permit, request.device, request.stale).await?;
         let links = self.context.device_links(&permit, device.device.clone()).await?;
         let deletion = self.context.deletion_of(&device.device)?;
         let change = self.context.primary_user_change(device.device.id).await?;
@@ -197,25 +202,32 @@ impl Api {
         })
     }
 
-    async fn devices(
+    async fn list_devices(
         &self,
         permit: Permit,
-        DeviceListRequest { page, filter, stale }: DeviceListRequest,
+        request: DeviceListRequest,
     ) -> Result<v1::ListDevicesResponse, ServiceError> {
+        let DeviceListRequest { page, filter, stale } = request;
         let search = filter.search.clone();
         let listing =
             self.context.devices(&permit, page.after, page.limit(), filter, stale).await?;
 
-        let encode = |known: &KnownDevice| {
-            let kind = search.as_ref().map(|term| known.device.matched_by(term));
-            let matched_by = kind.map(encode::match_kind).unwrap_or_default().into();
-            v1::Device { matched_by, ..encode_device(known) }
-        };
+        let (devices, mut next_page_token) = page.cut(
+            &listing.devices,
+            |known_device| encode_listed_device(known_device, search.as_ref()),
+            |known_device| known_device.device.id,
+        );
 
-        let (devices, next) = page.cut(&listing.devices, encode, |known| known.device.id);
-        let scanned_token = || listing.last_scanned.as_ref().map(token_after).unwrap_or_default();
+        // The scan may have stopped before the page was full. The next page then continues after
+        // the last scanned device.
+        if next_page_token.is_empty()
+            && let Some(last_scanned) = &listing.last_scanned
+        {
+            next_page_token = token_after(last_scanned);
+        }
+
         Ok(v1::ListDevicesResponse {
-            next_page_token: if next.is_empty() { scanned_token() } else { next },
+            next_page_token,
             devices,
             applied_index: listing.read.applied_index,
             age_ms: encode::age_ms(listing.read.age),
@@ -239,10 +251,10 @@ parser!(v1::ListDenialsRequest, Page<DenialSubject>, |request| {
 });
 
 impl ApiRequest for v1::GetDeviceRequest {
-    type Parsed = (DeviceId, bool);
+    type Parsed = DeviceRequest;
 
     fn parse(self) -> Result<Self::Parsed, ServiceError> {
-        Ok((decode::id("device_id", &self.device_id)?, self.stale))
+        Ok(DeviceRequest { device: decode::id("device_id", &self.device_id)?, stale: self.stale })
     }
 
     fn stale(&self) -> bool {
@@ -260,10 +272,9 @@ impl ApiRequest for v1::ListDevicesRequest {
             "" => None,
             _ => Some(SearchTerm::new("search", &self.search)?),
         };
-        let state = match self.state {
-            0 => None,
-            state => Some(decode::device_state("state", state)?),
-        };
+        let has_state_filter = self.state != 0;
+        let state =
+            if has_state_filter { Some(decode::device_state("state", self.state)?) } else { None };
 
         let filter = DeviceFilter { group, search, state };
         Ok(DeviceListRequest { page, filter, stale: self.stale })
@@ -276,7 +287,7 @@ impl ApiRequest for v1::ListDevicesRequest {
 
 parser!(v1::AddDeviceToGroupRequest, ChangeRequest, |request| {
     let MembershipRequest { id, device, group } =
-        membership(&request.request_id, &request.device_id, &request.group)?;
+        parse_membership(&request.request_id, &request.device_id, &request.group)?;
     Ok((id, CommandBody::AddToGroup { device, group }))
 });
 
@@ -288,9 +299,10 @@ parser!(v1::RegisterDeviceRequest, ChangeRequest, |request| {
         return Err(FieldError::new("key_ids", problem).into());
     }
 
-    let key_ids = request.key_ids.iter().map(|id| decode::id("key_ids", id));
+    let key_ids =
+        request.key_ids.iter().map(|id| decode::id("key_ids", id)).collect::<Result<_, _>>()?;
     let registration = Registration {
-        key_ids: key_ids.collect::<Result<_, _>>()?,
+        key_ids,
         host_name: decode::name("host_name", request.host_name)?,
         device: decode::id("device_id", &request.device_id)?,
         group: decode::optional_id("group", &request.group)?,
@@ -302,7 +314,7 @@ parser!(v1::RegisterDeviceRequest, ChangeRequest, |request| {
 
 parser!(v1::RemoveDeviceFromGroupRequest, ChangeRequest, |request| {
     let MembershipRequest { id, device, group } =
-        membership(&request.request_id, &request.device_id, &request.group)?;
+        parse_membership(&request.request_id, &request.device_id, &request.group)?;
     Ok((id, CommandBody::RemoveFromGroup { device, group }))
 });
 
@@ -326,7 +338,7 @@ parser!(v1::DeleteGroupRequest, (RequestId, GroupName), |request| {
     Ok((id, decode::id("group", &request.group)?))
 });
 
-fn membership(
+fn parse_membership(
     request_id: &str,
     device: &str,
     group: &str,
@@ -375,9 +387,37 @@ fn encode_denial(denial: &Denial, name: String) -> v1::Denial {
     }
 }
 
-fn encode_device(known: &KnownDevice) -> v1::Device {
-    let KnownDevice { device, groups, judged } = known;
-    let volume = |volume| encode_volume(volume, judged);
+fn encode_group(name: &GroupName, group: &GroupSummary) -> v1::Group {
+    v1::Group {
+        name: name.to_string(),
+        devices: group.devices,
+        compliant_devices: group.compliant_devices,
+        has_policy: group.has_policy,
+        dual_control: group.dual_control,
+        in_use: group.is_in_use(),
+    }
+}
+
+fn encode_host_name_match(pair: &HostNameMatch) -> v1::HostNameMatch {
+    v1::HostNameMatch {
+        imported_id: pair.imported.to_string(),
+        imported_name: pair.imported_name.clone(),
+        device_id: pair.device.to_string(),
+        host_name: pair.host_name.clone(),
+        ambiguous: pair.is_ambiguous,
+    }
+}
+
+/// Encodes a device of a listing, with the way in which `search` matches it.
+fn encode_listed_device(known_device: &KnownDevice, search: Option<&SearchTerm>) -> v1::Device {
+    let match_kind = search
+        .map(|term| encode::match_kind(known_device.device.matched_by(term)))
+        .unwrap_or_default();
+    v1::Device { matched_by: match_kind.into(), ..encode_device(known_device) }
+}
+
+fn encode_device(known_device: &KnownDevice) -> v1::Device {
+    let KnownDevice { device, groups, judged: evaluation } = known_device;
 
     v1::Device {
         state: encode::device_state(device.state()).into(),
@@ -395,19 +435,19 @@ fn encode_device(known: &KnownDevice) -> v1::Device {
         id_conflict_at_ms: encode::millis(device.id_conflict_at),
         matched_by: v1::MatchKind::Unspecified.into(),
         users: encode::users(&device.users),
-        volumes: device.volumes.iter().map(volume).collect(),
+        volumes: device.volumes.iter().map(|volume| encode_volume(volume, evaluation)).collect(),
         first_seen_ms: device.first_seen.as_millis(),
         last_contact_ms: device.last_contact.as_millis(),
         groups: encode::names(groups),
         shared: device.is_shared,
         firmware_uuid: device.firmware().map(|uuid| uuid.to_string()).unwrap_or_default(),
-        compliance_status: encode::compliance_status(judged.verdict.status).into(),
-        reasons: judged.verdict.codes.iter().collect(),
+        compliance_status: encode::compliance_status(evaluation.verdict.status).into(),
+        reasons: evaluation.verdict.codes.iter().collect(),
     }
 }
 
-fn encode_volume(volume: &Volume, judged: &DeviceEvaluation) -> v1::Volume {
-    let verdict = judged.volumes.get(&volume.id);
+fn encode_volume(volume: &Volume, evaluation: &DeviceEvaluation) -> v1::Volume {
+    let verdict = evaluation.volumes.get(&volume.id);
     let status = volume.key_status();
 
     v1::Volume {

@@ -1,4 +1,4 @@
-//! The resolution of the people and groups that administrators name, with Active Directory.
+//! Uses Active Directory to resolve the names of people and groups that administrators enter.
 //!
 //! A grant stores a SID, because a name can pass to another object. A revocation or a denial must
 //! also work while the directory is down, and after the object was deleted.
@@ -58,7 +58,8 @@ impl Api {
             return Ok(NamedGrantee { grantee, name: principal.display_name });
         }
 
-        // A second grant would leave the first in force after a change of scope or a revocation.
+        // Refuse if the group already has this role under its name. A second grant under its SID
+        // would leave the first grant in force after a later change of scope or a revocation.
         let grants = self.grants_of_role(permit, role).await?;
         if grants.iter().any(|grant| is_stored_by_name(grant, &principal.account_name)) {
             let problem = format!(
@@ -72,8 +73,8 @@ impl Api {
         Ok(NamedGrantee { grantee: Grantee::Group(principal.sid.subject().parse()?), name })
     }
 
-    /// Returns the grantee under which the grant to revoke is stored. The stored names come first,
-    /// because they are the ones that the list of grants shows.
+    /// Returns the grantee under which the grant to revoke is stored. The names stored in the
+    /// grants are tried before the directory, because the list of grants shows those names.
     pub(super) async fn grantee_to_revoke(
         &self,
         permit: &Permit,
@@ -86,11 +87,12 @@ impl Api {
             return Ok(grantee);
         }
 
-        let is_named = |grant: &&Grant| {
-            matches!(grant.grantee, Grantee::Group(_))
-                && is_same_name(grant.name.as_str(), group.as_str())
-        };
-        match grants.iter().filter(is_named).collect::<Vec<_>>().as_slice() {
+        let named_grants: Vec<&Grant> = grants
+            .iter()
+            .filter(|grant| matches!(grant.grantee, Grantee::Group(_)))
+            .filter(|grant| is_same_name(grant.name.as_str(), group.as_str()))
+            .collect();
+        match named_grants.as_slice() {
             [] => {}
             [only] => return Ok(only.grantee.clone()),
             _ => {
@@ -112,19 +114,20 @@ impl Api {
         }
     }
 
-    /// Looks up the whole name of a person. Unless the name is for a grant, an earlier login with
-    /// that name is selected if the directory is down or has no such account.
+    /// Looks up a person by their whole name. If the directory is down or has no account with that
+    /// name, an earlier login with the name is selected instead, unless the name is for a grant.
     pub(super) async fn look_up_person(
         &self,
         permit: &Permit,
         text: &str,
         is_for_grant: bool,
     ) -> Result<NamedPerson, ServiceError> {
-        let owned = text.to_owned();
-        let read = self
+        let owned_text = text.to_owned();
+        let lookup = self
             .context
-            .read_linearizable(permit, move |store| query::look_up_person(store, &owned));
-        let stored = NamedPerson { lookup: read.await?, name: Text::default() };
+            .read_linearizable(permit, move |store| query::look_up_person(store, &owned_text))
+            .await?;
+        let stored = NamedPerson { lookup, name: Text::default() };
 
         let is_certificate = |actor: &Actor| matches!(actor, Actor::Operator(_));
         let names_certificate = match &stored.lookup {
@@ -140,16 +143,18 @@ impl Api {
             return Ok(NamedPerson { lookup: PersonLookup::Selected(Actor::Oidc(sid)), ..stored });
         }
 
-        // The choice among people with this full name is by SID, which the grant then checks.
+        // If the stored logins yield candidates, they may be offered even for a grant. The user
+        // then chooses one by SID, and the grant checks that SID.
         let offers_choice =
             matches!(&stored.lookup, PersonLookup::Candidates(actors) if !actors.is_empty());
         let is_selected = matches!(stored.lookup, PersonLookup::Selected(_));
+        let accepts_stored = offers_choice || (is_selected && !is_for_grant);
         match self.find_principal(PrincipalKind::Person, name).await {
             Ok(Some(principal)) => Ok(NamedPerson {
                 lookup: PersonLookup::Selected(Actor::Oidc(principal.sid)),
                 name: principal.display_name,
             }),
-            Ok(None) | Err(_) if offers_choice || is_selected && !is_for_grant => Ok(stored),
+            Ok(None) | Err(_) if accepts_stored => Ok(stored),
             Ok(None) => Err(not_in_directory("name", PrincipalKind::Person, name).into()),
             Err(error) => Err(error),
         }
@@ -165,16 +170,22 @@ impl Api {
         kind: PrincipalKind,
         text: &str,
     ) -> Result<Option<Principal>, ServiceError> {
-        let unavailable = |cause: &dyn std::fmt::Display| {
+        let unavailable_error = |cause: &dyn std::fmt::Display| {
             ServiceError::Directory(format!("{cause}. Meanwhile, write ad/SID or group/SID"))
         };
 
-        let directory = self.logins.directory.borrow().clone();
-        let directory =
-            directory.ok_or_else(|| unavailable(&"this server has not applied the settings"))?;
+        let directory = self
+            .logins
+            .directory
+            .borrow()
+            .clone()
+            .ok_or_else(|| unavailable_error(&"this server has not applied the settings"))?;
 
-        let principals = directory.look_up(kind, &[PrincipalName::Typed(text)]).await;
-        Ok(principals.map_err(|error| unavailable(&error))?.pop().flatten())
+        let mut principals = directory
+            .look_up(kind, &[PrincipalName::Typed(text)])
+            .await
+            .map_err(|error| unavailable_error(&error))?;
+        Ok(principals.pop().flatten())
     }
 
     async fn grants_of_role(
@@ -182,9 +193,11 @@ impl Api {
         permit: &Permit,
         role: Role,
     ) -> Result<Vec<Grant>, ServiceError> {
-        let read =
-            self.context.read_linearizable(permit, |store| query::grants(store, None, usize::MAX));
-        Ok(read.await?.into_iter().filter(|grant| grant.role == role).collect())
+        let grants = self
+            .context
+            .read_linearizable(permit, |store| query::grants(store, None, usize::MAX))
+            .await?;
+        Ok(grants.into_iter().filter(|grant| grant.role == role).collect())
     }
 }
 
@@ -196,8 +209,8 @@ fn is_same_name(first: &str, second: &str) -> bool {
     first.to_lowercase() == second.to_lowercase()
 }
 
-/// Returns whether a grant is stored under this name of a group, as are those that were made
-/// before the directory was set up.
+/// Returns whether a grant is stored under this group name rather than under a SID. This is the
+/// case for grants that were made before the directory was set up.
 fn is_stored_by_name(grant: &Grant, name: &str) -> bool {
     matches!(&grant.grantee, Grantee::Group(group) if is_same_name(group.as_str(), name))
 }

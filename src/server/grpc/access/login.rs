@@ -59,7 +59,8 @@ impl Api {
         let user: String = form_urlencoded::byte_serialize(name.to_string().as_bytes()).collect();
         let fingerprint = *own_portal.fingerprint.borrow();
         Ok(v1::CreateLoginLinkResponse {
-            // Browsers send a fragment to no server, neither in the request nor in `Referer`.
+            // The link's number goes into the URL's fragment, because browsers never send a
+            // fragment to a server, neither in the request nor in `Referer`.
             url_prefix: format!("{url}/login/link?user={user}#{}.", link.number),
             expires_ms: link.ends_at().as_millis(),
             portal_fingerprint: Bytes::copy_from_slice(fingerprint.as_bytes()),
@@ -78,18 +79,21 @@ impl Api {
         })?;
 
         let actor = name.as_str().parse();
-        let wanted = match &actor {
+        let account_query = match &actor {
             Ok(Actor::Oidc(login)) => AccountQuery::Sid(login.subject()),
             Ok(_) | Err(_) => AccountQuery::Name(name.as_str()),
         };
-        let lookup = directory.find(wanted, self.context.now()).await;
-        let lookup = lookup.map_err(|error| ServiceError::Directory(error.to_string()))?;
-        let unknown = || FieldError::new("account", "is not the name of a person in the domain");
-        let account = lookup.ok_or_else(unknown)?.account;
+        let account = directory
+            .find(account_query, self.context.now())
+            .await
+            .map_err(|error| ServiceError::Directory(error.to_string()))?
+            .ok_or_else(|| FieldError::new("account", "is not the name of a person in the domain"))?
+            .account;
 
-        let paused = self.context.unlock_login(&permit, id, &account).await?;
+        let pauses = self.context.unlock_login(&permit, id, &account).await?;
 
-        // A port that is not set up, or that never accepts this account, has no pause to end.
+        // Report a pause on the self-service port only if that port is set up and accepts this
+        // account at all.
         let store = self.context.consensus().state_store();
         let settings = query::settings(store, &[SettingGroup::Portal])?;
         let has_self_service = settings.get("portal.self_service_url").is_some()
@@ -98,16 +102,17 @@ impl Api {
         Ok(v1::UnlockLoginResponse {
             login: account.caller.actor().to_string(),
             display_name: account.caller.claims().display_name.to_string(),
-            internal_port_paused: paused.internal,
-            self_service_port_paused: paused.self_service && has_self_service,
+            internal_port_paused: pauses.internal,
+            self_service_port_paused: pauses.self_service && has_self_service,
         })
     }
 }
 
 parser!(v1::CreateLoginLinkRequest, (RequestId, [u8; 32]), |request| {
     let id = decode::request_id(&request.request_id)?;
-    let digest = <[u8; 32]>::try_from(request.digest.as_ref());
-    Ok((id, digest.map_err(|_| FieldError::new("digest", "must have 32 bytes"))?))
+    let digest = <[u8; 32]>::try_from(request.digest.as_ref())
+        .map_err(|_| FieldError::new("digest", "must have 32 bytes"))?;
+    Ok((id, digest))
 });
 
 parser!(v1::UnlockLoginRequest, (RequestId, Text), |request| {

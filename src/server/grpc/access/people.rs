@@ -7,7 +7,7 @@ use holdfast_core::domain::{
     Actor, DeviceScope, FieldError, Grantee, RequestId, Role, SettingGroup, Text, limits,
 };
 use holdfast_proto::v1;
-use holdfast_service::ServiceError;
+use holdfast_service::{ReplacingChange, ServiceError};
 use holdfast_state::query::{self, CredentialFilter, CredentialStatus, PersonLookup};
 use holdfast_state::{CommandBody, Grant, Person};
 
@@ -20,14 +20,14 @@ use crate::grpc::{decode, encode};
 handlers! {
     GrantRole(GrantRoleRequest) => grant_role;
     RevokeRole(RevokeRoleRequest) => revoke_role;
-    ListGrants(ListGrantsRequest) => grants;
-    ListCredentials(ListCredentialsRequest) => credentials;
-    ListNames(ListNamesRequest) => names;
-    GetSetupProgress(GetSetupProgressRequest) => setup_progress;
+    ListGrants(ListGrantsRequest) => list_grants;
+    ListCredentials(ListCredentialsRequest) => list_credentials;
+    ListNames(ListNamesRequest) => list_names;
+    GetSetupProgress(GetSetupProgressRequest) => get_setup_progress;
     LinkCredentials(LinkCredentialsRequest);
     IssueServiceToken(IssueServiceTokenRequest);
     RevokeServiceToken(RevokeServiceTokenRequest);
-    ListServiceTokens(ListServiceTokensRequest) => service_tokens;
+    ListServiceTokens(ListServiceTokensRequest) => list_service_tokens;
 }
 
 /// The subject of a request for credentials.
@@ -54,74 +54,82 @@ impl Api {
     async fn grant_role(
         &self,
         permit: Permit,
-        RoleRequest { id, grantee, role, reach }: RoleRequest,
+        request: RoleRequest,
     ) -> Result<v1::GrantRoleResponse, ServiceError> {
+        let RoleRequest { id, grantee, role, reach } = request;
         let NamedGrantee { grantee, name } = self.grantee_to_grant(&permit, grantee, role).await?;
 
         let body = CommandBody::Grant { grantee, role, reach, name };
-        let done = self.context.change(&permit, id, body).await?;
-        let position = Some(encode::position(done.position));
-        Ok(v1::GrantRoleResponse { changed: done.changed, position })
+        let change = self.context.change(&permit, id, body).await?;
+        let position = Some(encode::position(change.position));
+        Ok(v1::GrantRoleResponse { changed: change.changed, position })
     }
 
     async fn revoke_role(
         &self,
         permit: Permit,
-        RoleRequest { id, grantee, role, .. }: RoleRequest,
+        request: RoleRequest,
     ) -> Result<v1::RevokeRoleResponse, ServiceError> {
+        let RoleRequest { id, grantee, role, .. } = request;
         let grantee = self.grantee_to_revoke(&permit, grantee, role).await?;
 
         let body = CommandBody::Revoke { grantee, role };
-        let (done, replaced_changes) = self.context.replacing_change(&permit, id, body).await?;
-        let position = Some(encode::position(done.position));
-        Ok(v1::RevokeRoleResponse { changed: done.changed, position, replaced_changes })
+        let ReplacingChange { change, replaced_changes } =
+            self.context.replacing_change(&permit, id, body).await?;
+        let position = Some(encode::position(change.position));
+        Ok(v1::RevokeRoleResponse { changed: change.changed, position, replaced_changes })
     }
 
-    async fn grants(
+    async fn list_grants(
         &self,
         permit: Permit,
         page: Page<(Grantee, Role)>,
     ) -> Result<v1::ListGrantsResponse, ServiceError> {
         let after = page.after.clone();
         let limit = page.limit();
-        let stored = self
+        let stored_grants = self
             .context
             .read_linearizable(&permit, move |view| query::grants(view, after, limit))
             .await?;
 
-        let mut named = Vec::new();
-        for grant in stored {
-            let name = grant.grantee.credential().map(|actor| self.context.login_name(&actor));
-            let name = name.transpose()?.filter(|name| !name.is_empty());
-            let name = name.unwrap_or_else(|| grant.name.to_string());
-            named.push((grant, name));
+        let mut named_grants = Vec::new();
+        for grant in stored_grants {
+            let login_name = match grant.grantee.credential() {
+                Some(actor) => self.context.login_name(&actor)?,
+                None => String::new(),
+            };
+            let name = if login_name.is_empty() { grant.name.to_string() } else { login_name };
+            named_grants.push((grant, name));
         }
 
         let (grants, next_page_token) = page.cut(
-            &named,
+            &named_grants,
             |(grant, name)| v1::Grant { grantee_name: name.clone(), ..encode_grant(grant) },
             |(grant, _)| (grant.grantee.clone(), grant.role),
         );
         Ok(v1::ListGrantsResponse { grants, next_page_token })
     }
 
-    async fn service_tokens(
+    async fn list_service_tokens(
         &self,
         permit: Permit,
         (): (),
     ) -> Result<v1::ListServiceTokensResponse, ServiceError> {
-        let stored = self.context.read_linearizable(&permit, query::service_tokens).await?;
-        let tokens = stored.into_iter().map(|token| v1::ServiceToken {
-            token_id: token.id().to_string(),
-            account: Actor::Service(token.account).to_string(),
-            issued_by: token.issued_by.to_string(),
-            issued_at_ms: token.issued_at.as_millis(),
-            expires_at_ms: token.expires_at.as_millis(),
-        });
-        Ok(v1::ListServiceTokensResponse { tokens: tokens.collect() })
+        let stored_tokens = self.context.read_linearizable(&permit, query::service_tokens).await?;
+        let tokens = stored_tokens
+            .into_iter()
+            .map(|token| v1::ServiceToken {
+                token_id: token.id().to_string(),
+                account: Actor::Service(token.account).to_string(),
+                issued_by: token.issued_by.to_string(),
+                issued_at_ms: token.issued_at.as_millis(),
+                expires_at_ms: token.expires_at.as_millis(),
+            })
+            .collect();
+        Ok(v1::ListServiceTokensResponse { tokens })
     }
 
-    async fn credentials(
+    async fn list_credentials(
         &self,
         permit: Permit,
         (page, search): (Page<Actor>, CredentialSearch),
@@ -142,11 +150,14 @@ impl Api {
 
         let after = page.after.clone();
         let limit = page.limit();
-        let read = self.context.read_linearizable(&permit, move |view| {
-            query::credentials(view, &filter, after.as_ref(), limit)
-        });
+        let statuses = self
+            .context
+            .read_linearizable(&permit, move |view| {
+                query::credentials(view, &filter, after.as_ref(), limit)
+            })
+            .await?;
         let (mut credentials, next_page_token) =
-            page.cut(&read.await?, encode_credential, |status| status.identity.clone());
+            page.cut(&statuses, encode_credential, |status| status.identity.clone());
 
         let selected = selected_name.is_some();
         if let Some(name) = selected_name.filter(|name| !name.is_empty())
@@ -158,42 +169,49 @@ impl Api {
         Ok(v1::ListCredentialsResponse { credentials, next_page_token, selected })
     }
 
-    async fn names(
+    async fn list_names(
         &self,
         permit: Permit,
         identities: Vec<String>,
     ) -> Result<v1::ListNamesResponse, ServiceError> {
-        let names = self.context.names_for(&permit, identities)?.into_iter();
-        let names = names.map(|(identity, name)| v1::IdentityName { identity, name });
-        Ok(v1::ListNamesResponse { names: names.collect() })
+        let names = self
+            .context
+            .names_for(&permit, identities)?
+            .into_iter()
+            .map(|(identity, name)| v1::IdentityName { identity, name })
+            .collect();
+        Ok(v1::ListNamesResponse { names })
     }
 
-    async fn setup_progress(
+    async fn get_setup_progress(
         &self,
         permit: Permit,
         (): (),
     ) -> Result<v1::GetSetupProgressResponse, ServiceError> {
-        let read = self.context.read_linearizable(&permit, |store| {
-            let settings = query::settings(store, &[SettingGroup::Backup, SettingGroup::Portal])?;
-            let location = crate::config::backup::location_id(&settings);
-            let dismissed = settings.get("portal.checklist") == Some("hidden");
-            Ok((query::setup_progress(store, location)?, dismissed))
-        });
-        let (progress, dismissed) = read.await?;
+        let (progress, dismissed) = self
+            .context
+            .read_linearizable(&permit, |store| {
+                let settings =
+                    query::settings(store, &[SettingGroup::Backup, SettingGroup::Portal])?;
+                let location = crate::config::backup::location_id(&settings);
+                let dismissed = settings.get("portal.checklist") == Some("hidden");
+                Ok((query::setup_progress(store, location)?, dismissed))
+            })
+            .await?;
 
-        let step = |step: query::SetupStep| v1::SetupStep {
+        let encode_step = |step: query::SetupStep| v1::SetupStep {
             configured: step.is_configured,
             done: step.is_done,
         };
         Ok(v1::GetSetupProgressResponse {
-            certificate: Some(step(progress.certificate)),
-            login: Some(step(progress.login)),
-            auditor: Some(step(progress.auditor)),
-            help_desk: Some(step(progress.help_desk)),
-            import: Some(step(progress.import)),
-            backups: Some(step(progress.backups)),
+            certificate: Some(encode_step(progress.certificate)),
+            login: Some(encode_step(progress.login)),
+            auditor: Some(encode_step(progress.auditor)),
+            help_desk: Some(encode_step(progress.help_desk)),
+            import: Some(encode_step(progress.import)),
+            backups: Some(encode_step(progress.backups)),
             has_stored_key: progress.has_stored_key,
-            mail: Some(step(progress.mail)),
+            mail: Some(encode_step(progress.mail)),
             has_two_administrators: progress.has_colleague,
             dismissed,
             rehearsed: progress.is_rehearsed,
@@ -255,8 +273,11 @@ parser!(v1::ListCredentialsRequest, (Page<Actor>, CredentialSearch), |request| {
 
 parser!(v1::LinkCredentialsRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    let credentials = request.credentials.iter().map(|text| decode::id("credentials", text));
-    let credentials = credentials.collect::<Result<BTreeSet<Actor>, _>>()?;
+    let credentials = request
+        .credentials
+        .iter()
+        .map(|text| decode::id("credentials", text))
+        .collect::<Result<BTreeSet<Actor>, _>>()?;
     Person::check(&credentials)?;
     Ok((id, CommandBody::LinkCredentials { credentials }))
 });
@@ -267,8 +288,8 @@ parser!(v1::IssueServiceTokenRequest, ChangeRequest, |request| {
         return Err(FieldError::new("account", "must be service/NAME").into());
     };
 
-    let digest = <[u8; 32]>::try_from(request.digest.as_ref());
-    let digest = digest.map_err(|_| FieldError::new("digest", "must have 32 bytes"))?;
+    let digest = <[u8; 32]>::try_from(request.digest.as_ref())
+        .map_err(|_| FieldError::new("digest", "must have 32 bytes"))?;
     if !limits::SERVICE_TOKEN_TTL_MS.contains(&request.ttl_ms) {
         return Err(FieldError::new("ttl_ms", "must be from a minute to 366 days").into());
     }
@@ -298,11 +319,14 @@ fn encode_credential(status: &CredentialStatus) -> v1::Credential {
     let name = match (&status.identity, &status.login) {
         (Actor::Operator(name), _) => name.to_string(),
         (_, Some(login)) => login.display_name.to_string(),
-        (identity, None) => {
-            let is_own = |grant: &&Grant| grant.grantee.credential().as_ref() == Some(identity);
-            let names = status.grants.iter().filter(is_own).map(|grant| &grant.name);
-            names.max().map(Text::to_string).unwrap_or_default()
-        }
+        (identity, None) => status
+            .grants
+            .iter()
+            .filter(|grant| grant.grantee.credential().as_ref() == Some(identity))
+            .map(|grant| &grant.name)
+            .max()
+            .map(Text::to_string)
+            .unwrap_or_default(),
     };
 
     v1::Credential {

@@ -24,7 +24,7 @@ parser!(v1::GetRenewalKeyRequest, RequestId, |request| Ok(decode::request_id(
 )?));
 
 impl Api {
-    pub(in crate::grpc) async fn renewal_key(
+    pub(in crate::grpc) async fn get_renewal_key(
         &self,
         permit: Permit,
         id: RequestId,
@@ -55,15 +55,16 @@ impl RenewalApi {
         RenewalServiceServer::new(Self { context, authorities, renewals })
     }
 
-    /// Identifies the caller as of the end of its certificate's validity, if that has passed.
-    fn caller<T>(&self, request: &Request<T>) -> Result<Caller, IdentityError> {
-        let peer = request.extensions().get::<PeerCertificates>();
-        let peer = peer.ok_or(CertificateError::Missing)?;
+    /// Identifies the caller. An expired certificate is accepted: it is verified as of the end of
+    /// its validity period.
+    fn identify_caller<T>(&self, request: &Request<T>) -> Result<Caller, IdentityError> {
+        let peer =
+            request.extensions().get::<PeerCertificates>().ok_or(CertificateError::Missing)?;
         let end = not_after(peer.chain().first().ok_or(CertificateError::Missing)?)?;
         identify(peer, &self.authorities, self.context.cluster(), self.context.now().min(end))
     }
 
-    fn status(&self, error: &ServiceError) -> Status {
+    fn report_error(&self, error: &ServiceError) -> Status {
         status::report(&self.context, error)
     }
 }
@@ -74,11 +75,15 @@ impl RenewalService for RenewalApi {
         &self,
         request: Request<pb::GetRenewalKeyRequest>,
     ) -> Result<Response<pb::GetRenewalKeyResponse>, Status> {
-        let caller = self.caller(&request).map_err(|error| self.status(&error.into()))?;
+        let caller =
+            self.identify_caller(&request).map_err(|error| self.report_error(&error.into()))?;
 
         let renewals = Arc::clone(&self.renewals.borrow());
-        let key = self.context.node_renewal_key(&caller, renewals.secrets.as_ref()).await;
-        let key = key.map_err(|error| self.status(&error))?;
+        let key = self
+            .context
+            .node_renewal_key(&caller, renewals.secrets.as_ref())
+            .await
+            .map_err(|error| self.report_error(&error))?;
 
         let period = key.period.0;
         let key = Bytes::copy_from_slice(&key.bytes);

@@ -10,7 +10,7 @@ use holdfast_proto::v1;
 use holdfast_service::{Rehearsal, ServiceError};
 use holdfast_state::query;
 
-use crate::backups::{BackupName, pieces};
+use crate::backups::{BackupName, Piece, pieces};
 use crate::config::backup::location_id;
 use crate::grpc::api::{Api, handlers};
 use crate::grpc::authorizer::parser;
@@ -35,22 +35,23 @@ impl Api {
         permit: Permit,
         id: RequestId,
     ) -> Result<v1::StoreBackupResponse, ServiceError> {
-        let read = self
+        let settings = self
             .context
-            .read_linearizable(&permit, |store| query::settings(store, &[SettingGroup::Backup]));
-        let settings = read.await?;
+            .read_linearizable(&permit, |store| query::settings(store, &[SettingGroup::Backup]))
+            .await?;
         if settings.get("backup.to").is_none() {
             return Err(FieldError::new("backup.to", "is missing: save a location first").into());
         }
 
-        // A server that lacks the key or has not applied the location lets the client try another.
+        // Fail early if this server lacks the backup key or has not applied the current location
+        // yet, so that the client tries another server.
         self.backup.key().await?;
         let scheduler = self.running.backups.lock().clone();
-        let scheduler =
-            scheduler.filter(|scheduler| scheduler.location_id() == location_id(&settings));
-        let scheduler = scheduler.ok_or(ServiceError::CatchingUp)?;
+        let scheduler = scheduler
+            .filter(|scheduler| scheduler.location_id() == location_id(&settings))
+            .ok_or(ServiceError::CatchingUp)?;
 
-        self.backup.record(&permit, id).await?;
+        self.backup.audit_release(&permit, id).await?;
         let result = scheduler.store_now().await;
         let stored = result == Ok(true);
         Ok(v1::StoreBackupResponse { stored, failure: result.err().unwrap_or_default() })
@@ -61,8 +62,8 @@ impl Api {
         permit: Permit,
         (id, rehearsal): (RequestId, Rehearsal),
     ) -> Result<v1::RecordRehearsalResponse, ServiceError> {
-        let done = self.context.record_rehearsal(&permit, id, rehearsal).await?;
-        let position = done.map(|done| encode::position(done.position));
+        let change = self.context.record_rehearsal(&permit, id, rehearsal).await?;
+        let position = change.map(|change| encode::position(change.position));
         Ok(v1::RecordRehearsalResponse { changed: position.is_some(), position })
     }
 
@@ -71,21 +72,29 @@ impl Api {
         permit: Permit,
         (): (),
     ) -> Result<v1::ListBackupsResponse, ServiceError> {
-        let read = self.context.read_linearizable(&permit, |store| {
-            let settings = query::settings(store, &[SettingGroup::Backup])?;
-            Ok((location_id(&settings), query::backups(store)?))
-        });
-        let (location, Some(record)) = read.await? else { return Ok(Default::default()) };
+        let (location, record) = self
+            .context
+            .read_linearizable(&permit, |store| {
+                let settings = query::settings(store, &[SettingGroup::Backup])?;
+                Ok((location_id(&settings), query::backups(store)?))
+            })
+            .await?;
+        let Some(record) = record else { return Ok(Default::default()) };
 
-        let here = record.stored.iter().rev().filter(|file| file.location == location);
-        let backups = here.map(|file| v1::StoredBackup {
-            name: file.name.to_string(),
-            taken_at_ms: file.taken_at.as_millis(),
-            size_bytes: file.size_bytes,
-            node_id: file.node.get(),
-        });
+        let backups = record
+            .stored
+            .iter()
+            .rev()
+            .filter(|file| file.location == location)
+            .map(|file| v1::StoredBackup {
+                name: file.name.to_string(),
+                taken_at_ms: file.taken_at.as_millis(),
+                size_bytes: file.size_bytes,
+                node_id: file.node.get(),
+            })
+            .collect();
         let running = record.is_running(self.context.now());
-        Ok(v1::ListBackupsResponse { backups: backups.collect(), running })
+        Ok(v1::ListBackupsResponse { backups, running })
     }
 
     async fn create_backup(
@@ -93,16 +102,17 @@ impl Api {
         permit: Permit,
         id: RequestId,
     ) -> Result<Responses<v1::CreateBackupResponse>, ServiceError> {
-        // The read makes a preceding rekey visible. A server without a key refuses before the
-        // stream begins, so that the client tries another one.
+        // The linearizable read ensures that this server sees an earlier change of the root key.
+        // The backup key is fetched before the stream begins, so that a server without the key
+        // refuses the call and the client tries another server.
         self.context.read_linearizable(&permit, |_| Ok(())).await?;
         let key = self.backup.key().await?;
-        self.backup.record(&permit, id).await?;
+        self.backup.audit_release(&permit, id).await?;
 
         let backup = Arc::clone(&self.backup);
         let context = Arc::clone(&self.context);
         Ok(Box::pin(async_stream::try_stream! {
-            let mut taking = std::pin::pin!(backup.take(&key));
+            let mut taking = std::pin::pin!(backup.take_backup(&key));
             let taken = loop {
                 if let Ok(taken) = tokio::time::timeout(PROGRESS_INTERVAL, &mut taking).await {
                     break taken?;
@@ -117,7 +127,7 @@ impl Api {
 
             let mut pieces = pieces(taken);
             while let Some(piece) = pieces.next().await {
-                let (data, done_bytes) = piece?;
+                let Piece { data, done_bytes } = piece?;
                 yield v1::CreateBackupResponse { data, done_bytes, ..Default::default() };
             }
 
@@ -132,8 +142,10 @@ parser!(v1::CreateBackupRequest, RequestId, |request| {
 
 parser!(v1::RecordRehearsalRequest, (RequestId, Rehearsal), |request| {
     let id = decode::request_id(&request.request_id)?;
-    let name = request.backup.parse::<BackupName>();
-    name.map_err(|error| FieldError::new("backup", error.to_string()))?;
+    request
+        .backup
+        .parse::<BackupName>()
+        .map_err(|error| FieldError::new("backup", error.to_string()))?;
 
     let v1::RecordRehearsalRequest { backup, keys_restored, keys_decrypted, .. } = request;
     Ok((id, Rehearsal { backup: Text::name("backup", backup)?, keys_restored, keys_decrypted }))

@@ -34,25 +34,29 @@ impl Api {
         (): (),
     ) -> Result<v1::ListFormerServersResponse, ServiceError> {
         let former = self.context.read_linearizable(&permit, query::former_servers).await?;
-        let servers = former.servers.iter().map(|server| {
-            let (state, running) = self.running.former_servers.state_of(server);
-            let reported = running.as_ref().and_then(|running| running.root_key);
-            v1::FormerServer {
-                node_id: server.node.get(),
-                incarnation: server.incarnation.to_string(),
-                addresses: server.addresses.iter().map(ToString::to_string).collect(),
-                backup: Some(encode::position(server.backup)),
-                backup_time_ms: server.backup_time.as_millis(),
-                root_key_id: reported.unwrap_or(server.root_key).to_string(),
-                state: state.into(),
-                detail: running.map(|running| running.reason).unwrap_or_default(),
-            }
-        });
+        let servers = former
+            .servers
+            .iter()
+            .map(|server| {
+                let (state, running) = self.running.former_servers.state_of(server);
+                let reported_key = running.as_ref().and_then(|running| running.root_key);
+                v1::FormerServer {
+                    node_id: server.node.get(),
+                    incarnation: server.incarnation.to_string(),
+                    addresses: server.addresses.iter().map(ToString::to_string).collect(),
+                    backup: Some(encode::position(server.backup)),
+                    backup_time_ms: server.backup_time.as_millis(),
+                    root_key_id: reported_key.unwrap_or(server.root_key).to_string(),
+                    state: state.into(),
+                    detail: running.map(|running| running.reason).unwrap_or_default(),
+                }
+            })
+            .collect();
 
         Ok(v1::ListFormerServersResponse {
             cluster_id: self.context.cluster().to_string(),
             generation: former.generation,
-            servers: servers.collect(),
+            servers,
         })
     }
 }
@@ -62,7 +66,8 @@ pub struct FenceApi {
     context: Arc<Context>,
     authorities: Arc<Authorities>,
     fence: Arc<Fence>,
-    /// The last refusal that was logged. A refused order is delivered again every second.
+    /// The last refusal that was logged. A refused order is delivered again every second, so the
+    /// same refusal is logged only once.
     logged: Mutex<String>,
 }
 
@@ -76,15 +81,15 @@ impl FenceApi {
         FenceServiceServer::new(Self { context, authorities, fence, logged: Mutex::default() })
     }
 
-    fn caller<T>(&self, request: &Request<T>) -> Result<Actor, IdentityError> {
-        let peer = request.extensions().get::<PeerCertificates>();
+    fn identify_caller<T>(&self, request: &Request<T>) -> Result<Actor, IdentityError> {
+        let peer =
+            request.extensions().get::<PeerCertificates>().ok_or(CertificateError::Missing)?;
         let cluster = self.context.cluster();
         let now = self.context.now();
-        let peer = peer.ok_or(CertificateError::Missing)?;
         Ok(identify_cached(peer, &self.authorities, cluster, now)?.actor().clone())
     }
 
-    fn status(&self, error: impl Into<ServiceError>) -> Status {
+    fn report_error(&self, error: impl Into<ServiceError>) -> Status {
         status::report(&self.context, &error.into())
     }
 }
@@ -95,26 +100,35 @@ impl FenceService for FenceApi {
         &self,
         request: Request<pb::DescribeRequest>,
     ) -> Result<Response<pb::DescribeResponse>, Status> {
-        self.caller(&request).map_err(|error| self.status(error))?;
+        self.identify_caller(&request).map_err(|error| self.report_error(error))?;
 
         let node = self.context.consensus();
-        // The keyring is read first: a joining server receives it together with its generation.
-        let keyring = query::keyring(node.state_store()).map_err(|error| self.status(error))?;
+        // Read the keyring before the generation. A joining server receives both together, so the
+        // generation is valid once the keyring exists.
+        let keyring =
+            query::keyring(node.state_store()).map_err(|error| self.report_error(error))?;
         let Some(keyring) = keyring else { return Ok(Response::new(Default::default())) };
 
         let former =
-            query::former_servers(node.state_store()).map_err(|error| self.status(error))?;
-        let members = node.statuses(false).await.members.into_iter().map(|status| pb::Member {
-            node_id: status.member.id.get(),
-            incarnation: Bytes::copy_from_slice(status.member.incarnation.as_bytes()),
-            peer_address: status.member.peer_address,
-            client_address: status.member.client_address,
-        });
+            query::former_servers(node.state_store()).map_err(|error| self.report_error(error))?;
+        let query_all_members = false;
+        let members = node
+            .statuses(query_all_members)
+            .await
+            .members
+            .into_iter()
+            .map(|status| pb::Member {
+                node_id: status.member.id.get(),
+                incarnation: Bytes::copy_from_slice(status.member.incarnation.as_bytes()),
+                peer_address: status.member.peer_address,
+                client_address: status.member.client_address,
+            })
+            .collect();
 
         Ok(Response::new(pb::DescribeResponse {
             generation: Some(former.generation),
             incarnation: Bytes::copy_from_slice(node.identity().incarnation.as_bytes()),
-            members: members.collect(),
+            members,
             root_key_id: RootKeyId::of(&keyring.root_check).to_string(),
         }))
     }
@@ -123,17 +137,18 @@ impl FenceService for FenceApi {
         &self,
         request: Request<pb::FenceRequest>,
     ) -> Result<Response<pb::FenceResponse>, Status> {
-        let from = self.caller(&request).map_err(|error| self.status(error))?;
-        let order = FenceOrder::from_bytes(&request.get_ref().order);
-        let order = order.map_err(|error| self.status(error))?;
+        let from = self.identify_caller(&request).map_err(|error| self.report_error(error))?;
+        let order = FenceOrder::from_bytes(&request.get_ref().order)
+            .map_err(|error| self.report_error(error))?;
 
         let reason = match Arc::clone(&self.fence).receive(order).await {
             Ok(()) => return Ok(Response::new(pb::FenceResponse { refusal: None })),
-            Err(FenceRefusal::Service(error)) => return Err(self.status(error)),
+            Err(FenceRefusal::Service(error)) => return Err(self.report_error(error)),
             Err(refusal) => refusal.to_string(),
         };
 
-        if std::mem::replace(&mut *self.logged.lock(), reason.clone()) != reason {
+        let previous_reason = std::mem::replace(&mut *self.logged.lock(), reason.clone());
+        if previous_reason != reason {
             tracing::warn!(
                 %from,
                 why = reason,

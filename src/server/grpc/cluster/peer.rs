@@ -57,23 +57,23 @@ impl PeerApi {
     }
 
     /// Authenticates and authorises a call from another node, and returns the sender's node id.
-    fn check<T>(&self, request: &Request<T>, call: Call) -> Result<NodeId, Status> {
+    fn authorize<T>(&self, request: &Request<T>, call: Call) -> Result<NodeId, Status> {
         let cluster = self.node.cluster();
         let now = self.clock.now();
-        let (sender, _) = sender(request, &self.authorities, cluster, now)?;
+        let (sender, _) = authenticate_sender(request, &self.authorities, cluster, now)?;
 
-        let checked = self
+        let verdict = self
             .node
             .check(&sender, call)
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        checked.map_err(|refusal| Status::permission_denied(refusal.to_string()))?;
+        verdict.map_err(|refusal| Status::permission_denied(refusal.to_string()))?;
         Ok(sender.id)
     }
 }
 
 /// Extracts the sender and the intended recipient of a peer call. The node id is authenticated by
 /// the certificate; the other fields are the sender's own claims.
-pub(in crate::grpc) fn sender<T>(
+pub(in crate::grpc) fn authenticate_sender<T>(
     request: &Request<T>,
     authorities: &Authorities,
     cluster: ClusterId,
@@ -91,11 +91,12 @@ pub(in crate::grpc) fn sender<T>(
 
     let metadata = request.metadata();
     let protocol = metadata.get(peer::PROTOCOL).and_then(|value| value.to_str().ok()?.parse().ok());
-    // A preview's server shows the message of this code in its log and its status.
+    // Use `PermissionDenied`, because a server of a preview version shows the message of this
+    // status code in its log and its status.
     check_protocol(protocol.unwrap_or_default())
         .map_err(|error| Status::permission_denied(error.to_string()))?;
 
-    let claimed = NodeId::new(number(metadata, peer::FROM_NODE)?);
+    let claimed = NodeId::new(parse_number(metadata, peer::FROM_NODE)?);
     if claimed != authenticated {
         let problem = format!(
             "the certificate is node {authenticated}'s, the call claims to come from node {claimed}"
@@ -103,33 +104,36 @@ pub(in crate::grpc) fn sender<T>(
         return Err(Status::permission_denied(problem));
     }
 
-    let to_incarnation = metadata.contains_key(peer::TO_INCARNATION);
     let sender = Sender {
         cluster: metadata_str(metadata, peer::CLUSTER)?
             .parse::<ClusterId>()
             .map_err(|error| Status::invalid_argument(error.to_string()))?,
         id: authenticated,
-        incarnation: incarnation(metadata, peer::FROM_INCARNATION)?,
-        to: NodeId::new(number(metadata, peer::TO_NODE)?),
-        to_incarnation: to_incarnation
-            .then(|| incarnation(metadata, peer::TO_INCARNATION))
-            .transpose()?,
+        incarnation: parse_incarnation(metadata, peer::FROM_INCARNATION)?,
+        to: NodeId::new(parse_number(metadata, peer::TO_NODE)?),
+        to_incarnation: if metadata.contains_key(peer::TO_INCARNATION) {
+            Some(parse_incarnation(metadata, peer::TO_INCARNATION)?)
+        } else {
+            None
+        },
     };
     Ok((sender, caller))
 }
 
 fn metadata_str<'a>(metadata: &'a MetadataMap, key: &'static str) -> Result<&'a str, Status> {
-    let value = metadata.get(key).and_then(|value| value.to_str().ok());
-    value.ok_or_else(|| Status::invalid_argument(format!("{key} is missing")))
+    metadata
+        .get(key)
+        .and_then(|value| value.to_str().ok())
+        .ok_or_else(|| Status::invalid_argument(format!("{key} is missing")))
 }
 
-fn number(metadata: &MetadataMap, key: &'static str) -> Result<u64, Status> {
+fn parse_number(metadata: &MetadataMap, key: &'static str) -> Result<u64, Status> {
     metadata_str(metadata, key)?
         .parse()
         .map_err(|_| Status::invalid_argument(format!("{key} is not a number")))
 }
 
-fn incarnation(metadata: &MetadataMap, key: &'static str) -> Result<Incarnation, Status> {
+fn parse_incarnation(metadata: &MetadataMap, key: &'static str) -> Result<Incarnation, Status> {
     metadata_str(metadata, key)?
         .parse()
         .map_err(|_| Status::invalid_argument(format!("{key} is not a UUID")))
@@ -149,18 +153,20 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::HelloRequest>,
     ) -> Result<Response<pb::HelloResponse>, Status> {
-        // A leader's claim about this node's log has as much effect as its entries, so it is
-        // checked like a Raft message.
+        // A hello from a leader makes claims about this node's log, which have as much effect as
+        // log entries. That hello is therefore authorised like a Raft message.
         let leads = request.get_ref().acknowledged.is_some() || request.get_ref().discarded;
         let call = if leads { Call::Consensus } else { Call::Handshake };
-        let sender = self.check(&request, call)?;
+        let sender = self.authorize(&request, call)?;
 
         let hello = self.node.hello(sender, request.get_ref());
         Ok(Response::new(pb::HelloResponse {
             protocol_version: PROTOCOL_VERSION,
             node_id: hello.id.get(),
             incarnation: Bytes::copy_from_slice(hello.incarnation.as_bytes()),
-            last_log: hello.last_log.map(|at| pb::LogId { term: at.term, index: at.index }),
+            last_log: hello
+                .last_log
+                .map(|position| pb::LogId { term: position.term, index: position.index }),
             state_version: hello.supported_version.get(),
             process: Bytes::copy_from_slice(hello.process_id.as_bytes()),
             copied: hello.from_disk_copy,
@@ -173,7 +179,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        let sender = self.check(&request, Call::Consensus)?;
+        let sender = self.authorize(&request, Call::Consensus)?;
         Ok(Response::new(self.node.append(sender, request.into_inner()).boxed()))
     }
 
@@ -181,7 +187,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteResponse>, Status> {
-        let sender = self.check(&request, Call::Consensus)?;
+        let sender = self.authorize(&request, Call::Consensus)?;
         self.node.vote(sender, request.into_inner()).await.map(Response::new).map_err(stopped)
     }
 
@@ -189,7 +195,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteResponse>, Status> {
-        let sender = self.check(&request, Call::Consensus)?;
+        let sender = self.authorize(&request, Call::Consensus)?;
         self.node.pre_vote(sender, request.into_inner()).await.map(Response::new).map_err(stopped)
     }
 
@@ -197,7 +203,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<Streaming<pb::SnapshotChunk>>,
     ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
-        let sender = self.check(&request, Call::Consensus)?;
+        let sender = self.authorize(&request, Call::Consensus)?;
         self.node.install_snapshot(sender, request.into_inner()).await.map(Response::new)
     }
 
@@ -205,7 +211,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::TransferLeaderRequest>,
     ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
-        let sender = self.check(&request, Call::Consensus)?;
+        let sender = self.authorize(&request, Call::Consensus)?;
         self.node
             .transfer_leader(sender, request.into_inner())
             .await
@@ -219,7 +225,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<Streaming<pb::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        self.check(&request, Call::MembersOnly)?;
+        self.authorize(&request, Call::MembersOnly)?;
 
         let mut commands = request.into_inner();
         let (sender, responses) = tokio::sync::mpsc::channel(MAX_PENDING_RESPONSES);
@@ -227,6 +233,8 @@ impl PeerService for PeerApi {
 
         tokio::spawn(async move {
             while let Ok(Some(request)) = commands.message().await {
+                // Reserve room for the response first, which limits the number of commands in
+                // flight.
                 let Ok(permit) = sender.clone().reserve_owned().await else { return };
                 let node = node.clone();
                 tokio::spawn(async move {
@@ -252,15 +260,15 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
-        self.check(&request, Call::MembersOnly)?;
+        self.authorize(&request, Call::MembersOnly)?;
 
-        let at = self
+        let position = self
             .node
             .read_index()
             .await
             .ok_or_else(|| Status::unavailable("this node does not lead"))?;
 
-        let log_id = Some(pb::LogId { term: at.term, index: at.index });
+        let log_id = Some(pb::LogId { term: position.term, index: position.index });
         Ok(Response::new(pb::ReadIndexResponse { log_id }))
     }
 
@@ -268,7 +276,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        self.check(&request, Call::Status)?;
+        self.authorize(&request, Call::Status)?;
         Ok(Response::new(self.node.status(request.into_inner()).await))
     }
 
@@ -276,7 +284,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::CompareRequest>,
     ) -> Result<Response<pb::CompareResponse>, Status> {
-        self.check(&request, Call::MembersOnly)?;
+        self.authorize(&request, Call::MembersOnly)?;
         Ok(Response::new(self.node.compare()))
     }
 
@@ -284,27 +292,29 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::MembershipRequest>,
     ) -> Result<Response<pb::MembershipResponse>, Status> {
-        let sender = self.check(&request, Call::MembersOnly)?;
-        let changed = self.node.change_membership(sender, request.into_inner()).await;
-        changed.map(Response::new).map_err(|error| match error {
-            holdfast_replication::raft::RaftError::Membership(_) => malformed_change(&error),
-            // The status code is enough, because the caller knows which id it requested.
-            holdfast_replication::raft::RaftError::RemovedId(_) => {
-                Status::already_exists(error.to_string())
-            }
-            holdfast_replication::raft::RaftError::NotCaughtUp { reason, .. } => {
-                Status::out_of_range(reason)
-            }
-            other => stopped(other),
-        })
+        let sender = self.authorize(&request, Call::MembersOnly)?;
+        self.node.change_membership(sender, request.into_inner()).await.map(Response::new).map_err(
+            |error| match error {
+                holdfast_replication::raft::RaftError::Membership(_) => malformed_change(&error),
+                // The status code is enough, because the caller knows which id it requested.
+                holdfast_replication::raft::RaftError::RemovedId(_) => {
+                    Status::already_exists(error.to_string())
+                }
+                holdfast_replication::raft::RaftError::NotCaughtUp { reason, .. } => {
+                    Status::out_of_range(reason)
+                }
+                other => stopped(other),
+            },
+        )
     }
 
     async fn survey(
         &self,
         request: Request<pb::SurveyRequest>,
     ) -> Result<Response<pb::SurveyResponse>, Status> {
-        // The caller may have joined after this node's disk was copied.
-        self.check(&request, Call::Consensus)?;
+        // Do not use `Call::MembersOnly`. If this node's disk is a copy, the caller may have joined
+        // after the copy was made, and then is missing from this node's membership.
+        self.authorize(&request, Call::Consensus)?;
         Ok(Response::new(self.node.survey(request.get_ref())))
     }
 
@@ -312,20 +322,23 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::ResumeRequest>,
     ) -> Result<Response<pb::ResumeResponse>, Status> {
-        self.check(&request, Call::MembersOnly)?;
-        let resumed = self.node.resume(request.get_ref().confirmed).await;
-        resumed.map(Response::new).map_err(|error| malformed_change(&error))
+        self.authorize(&request, Call::MembersOnly)?;
+        self.node
+            .resume(request.get_ref().confirmed)
+            .await
+            .map(Response::new)
+            .map_err(|error| malformed_change(&error))
     }
 
     async fn freeze(
         &self,
         request: Request<pb::FreezeRequest>,
     ) -> Result<Response<pb::FreezeResponse>, Status> {
-        let sender = self.check(&request, Call::MembersOnly)?;
+        let sender = self.authorize(&request, Call::MembersOnly)?;
 
         let at_most = Duration::from_millis(request.get_ref().at_most_ms);
-        let was_frozen = self.node.freeze(sender, at_most).await;
-        let was_frozen = was_frozen.map_err(|error| malformed_change(&error))?;
+        let was_frozen =
+            self.node.freeze(sender, at_most).await.map_err(|error| malformed_change(&error))?;
         Ok(Response::new(pb::FreezeResponse { was_frozen }))
     }
 }

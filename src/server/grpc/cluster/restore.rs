@@ -14,12 +14,12 @@ use crate::grpc::page::Page;
 use crate::grpc::{decode, encode};
 
 handlers! {
-    ListChangesSinceRestore(ListChangesSinceRestoreRequest) => changes_since_restore;
+    ListChangesSinceRestore(ListChangesSinceRestoreRequest) => list_changes_since_restore;
     ConfirmRestore(ConfirmRestoreRequest) => confirm_restore;
 }
 
 impl Api {
-    async fn changes_since_restore(
+    async fn list_changes_since_restore(
         &self,
         permit: Permit,
         page: Page<u64>,

@@ -7,7 +7,7 @@ use holdfast_core::domain::{
 };
 use holdfast_core::runtime::random_uuid;
 use holdfast_proto::v1;
-use holdfast_service::{ServiceError, SettingsChange};
+use holdfast_service::{ReplacingChange, ServiceError, SettingsChange};
 use holdfast_state::{CommandBody, query};
 use zeroize::Zeroizing;
 
@@ -18,10 +18,10 @@ use crate::grpc::authorizer::parser;
 use crate::grpc::{decode, encode};
 
 handlers! {
-    ListSettings(ListSettingsRequest) => settings;
+    ListSettings(ListSettingsRequest) => list_settings;
     SetSettings(SetSettingsRequest) => change_settings;
     TestSettings(TestSettingsRequest) => test_settings;
-    ListSettingHistory(ListSettingHistoryRequest) => setting_history;
+    ListSettingHistory(ListSettingHistoryRequest) => list_setting_history;
 }
 
 /// A parsed request to change the settings.
@@ -39,17 +39,19 @@ pub(in crate::grpc) struct SettingsTest {
 }
 
 impl Api {
-    async fn settings(
+    async fn list_settings(
         &self,
         permit: Permit,
         (): (),
     ) -> Result<v1::ListSettingsResponse, ServiceError> {
-        let read = self.context.read_linearizable(&permit, |store| {
-            let revision = query::settings_revision(store)?;
-            let current = query::settings(store, &SettingGroup::ALL)?;
-            Ok((revision, current, query::pending_changes(store, 0, usize::MAX)?))
-        });
-        let (revision, current, pending) = read.await?;
+        let (revision, current, pending) = self
+            .context
+            .read_linearizable(&permit, |store| {
+                let revision = query::settings_revision(store)?;
+                let current = query::settings(store, &SettingGroup::ALL)?;
+                Ok((revision, current, query::pending_changes(store, 0, usize::MAX)?))
+            })
+            .await?;
 
         let mut settings = Vec::new();
         let version = query::settings_version(&current, &pending).to_string();
@@ -72,8 +74,9 @@ impl Api {
     async fn change_settings(
         &self,
         permit: Permit,
-        ChangeSettings { id, change, is_dry_run }: ChangeSettings,
+        request: ChangeSettings,
     ) -> Result<v1::SetSettingsResponse, ServiceError> {
+        let ChangeSettings { id, change, is_dry_run } = request;
         let sealing = (!is_dry_run).then_some(&*self.sealing);
         let (old, edits) = self.context.prepare_settings(&permit, &change, sealing).await?;
         let new = old.clone().with(&edits);
@@ -97,7 +100,7 @@ impl Api {
 
         self.check_new_secrets(&permit, &change, &old, &new).await?;
         let edits = SettingEdits { values: edits, based_on: change.based_on };
-        let (done, replaced_changes) =
+        let ReplacingChange { change: done, replaced_changes } =
             self.context.replacing_change(&permit, id, CommandBody::EditSettings(edits)).await?;
 
         let revision = self.context.settings_revision().await?;
@@ -111,8 +114,9 @@ impl Api {
         })
     }
 
-    /// Refuses, in two-person mode, that one administrator replaces a working secret with one that
-    /// fails. That would switch off mail, a feed, the backups or the login, which needs two.
+    /// In two-person mode, refuses a change by one administrator that replaces a working secret
+    /// with a failing one. A failing secret would in effect switch off mail, a feed, the backups or
+    /// the login, and switching these off requires two administrators.
     async fn check_new_secrets(
         &self,
         permit: &Permit,
@@ -120,8 +124,9 @@ impl Api {
         old: &Settings,
         new: &Settings,
     ) -> Result<(), ServiceError> {
+        let has_backups = true;
         if !self.context.state_meta()?.mode.is_two_person()
-            || old.class_of_change(new, true) != SettingClass::Alone
+            || old.class_of_change(new, has_backups) != SettingClass::Alone
         {
             return Ok(());
         }
@@ -131,13 +136,16 @@ impl Api {
                 continue;
             }
 
-            let problem = self.connection_problem(permit, change.clone(), secret.group).await?;
-            if !problem.is_empty()
-                && self
-                    .connection_problem(permit, SettingsChange::default(), secret.group)
-                    .await?
-                    .is_empty()
-            {
+            let problem =
+                self.find_connection_problem(permit, change.clone(), secret.group).await?;
+            if problem.is_empty() {
+                continue;
+            }
+
+            let problem_before = self
+                .find_connection_problem(permit, SettingsChange::default(), secret.group)
+                .await?;
+            if problem_before.is_empty() {
                 let message = format!(
                     "fails the connection test, which the stored secret passes: {problem}. Make \
                      it valid at its host first"
@@ -151,7 +159,7 @@ impl Api {
 
     /// Returns why the connection of a group fails after `change`; empty if it works or has no
     /// test.
-    async fn connection_problem(
+    async fn find_connection_problem(
         &self,
         permit: &Permit,
         change: SettingsChange,
@@ -174,17 +182,21 @@ impl Api {
     async fn run_test(
         &self,
         permit: &Permit,
-        SettingsTest { id, mut change, mut test }: SettingsTest,
+        request: SettingsTest,
     ) -> Result<v1::TestSettingsResponse, ServiceError> {
+        let SettingsTest { id, mut change, mut test } = request;
         let (old, edits) = self.context.prepare_settings(permit, &change, None).await?;
         let new = old.clone().with(&edits);
         check_change(&new, &[test.group()].into(), change.secrets.clone(), &self.reserved_paths)?;
 
         for stored in test.stored_secrets(&old, &new)? {
             let name = stored.definition().name;
-            let opened = self.sealing.decryptor()?.open_setting(name, stored.value());
-            let unreadable = |_| FieldError::new(name, "cannot be decrypted: enter it again");
-            change.secrets.insert(name, opened.map_err(unreadable)?);
+            let secret = self
+                .sealing
+                .decryptor()?
+                .open_setting(name, stored.value())
+                .map_err(|_| FieldError::new(name, "cannot be decrypted: enter it again"))?;
+            change.secrets.insert(name, secret);
         }
 
         let reader = SettingsReader { settings: &new, secrets: &change.secrets };
@@ -195,10 +207,10 @@ impl Api {
             .as_ref()
             .ok_or(ServiceError::Unexpected("this server tests no connections"))?;
         let sends_mail = test.sends_mail();
-        let prepared = tester.prepare(test, reader, &self.reserved_paths)?;
+        let prepared_test = tester.prepare(test, reader, &self.reserved_paths)?;
 
         self.context.audit_connection_test(permit, id, details).await?;
-        let report = prepared.run(&self.context).await?;
+        let report = prepared_test.run(&self.context).await?;
         if sends_mail && report.problem.is_empty() {
             self.context.record_mail_test(permit, &new).await?;
         }
@@ -206,19 +218,22 @@ impl Api {
         Ok(report)
     }
 
-    async fn setting_history(
+    async fn list_setting_history(
         &self,
         permit: Permit,
         (): (),
     ) -> Result<v1::ListSettingHistoryResponse, ServiceError> {
         let records = self.context.read_linearizable(&permit, query::setting_history).await?;
-        let entries = records.into_iter().map(|record| v1::SettingHistoryEntry {
-            audit_sequence: record.sequence,
-            time_ms: record.time.as_millis(),
-            actor: record.actor.as_ref().map(ToString::to_string).unwrap_or_default(),
-            change: record.details.to_string(),
-        });
-        Ok(v1::ListSettingHistoryResponse { entries: entries.collect() })
+        let entries = records
+            .into_iter()
+            .map(|record| v1::SettingHistoryEntry {
+                audit_sequence: record.sequence,
+                time_ms: record.time.as_millis(),
+                actor: record.actor.as_ref().map(ToString::to_string).unwrap_or_default(),
+                change: record.details.to_string(),
+            })
+            .collect();
+        Ok(v1::ListSettingHistoryResponse { entries })
     }
 }
 
@@ -252,7 +267,9 @@ fn decode_changes(changes: Vec<v1::SettingChange>) -> Result<SettingsChange, Fie
         let value = Zeroizing::new(value);
         let secret =
             SettingDefinition::of(&key).filter(|definition| definition.kind == SettingKind::Secret);
-        if let Some(secret) = secret.filter(|_| !value.is_empty()) {
+        if let Some(secret) = secret
+            && !value.is_empty()
+        {
             let max = limits::MAX_SETTING_SECRET_BYTES;
             if value.len() > max {
                 return Err(FieldError::new(secret.name, format!("has more than {max} bytes")));
@@ -261,10 +278,15 @@ fn decode_changes(changes: Vec<v1::SettingChange>) -> Result<SettingsChange, Fie
             continue;
         }
 
+        // The name of a section with an empty value unsets the whole section. Any other key is a
+        // single edit.
         let mut edits = SettingEdit::unset_section(&key);
         if edits.is_empty() || !value.is_empty() {
             edits = vec![SettingEdit::new(&key, &value)?];
         }
+
+        // This edit overrides a secret that an earlier entry of the request has set for the same
+        // key.
         decoded.secrets.retain(|name, _| edits.iter().all(|edit| edit.key() != *name));
         decoded.edits.extend(edits);
     }

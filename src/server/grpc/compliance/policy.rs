@@ -15,41 +15,41 @@ type ExemptionPage = Page<(Option<DeviceId>, ExemptionSubject)>;
 
 handlers! {
     SetCompliancePolicy(SetCompliancePolicyRequest);
-    ListCompliancePolicies(ListCompliancePoliciesRequest) => policies;
+    ListCompliancePolicies(ListCompliancePoliciesRequest) => list_compliance_policies;
     RequestExemption(RequestExemptionRequest);
     DecideExemption(DecideExemptionRequest);
     DismissFindings(DismissFindingsRequest);
-    ListExemptions(ListExemptionsRequest) => exemptions;
+    ListExemptions(ListExemptionsRequest) => list_exemptions;
 }
 
 impl Api {
-    async fn policies(
+    async fn list_compliance_policies(
         &self,
         permit: Permit,
         page: Page<u64>,
     ) -> Result<v1::ListCompliancePoliciesResponse, ServiceError> {
         let before = page.after;
         let limit = page.limit();
-        let visible = self.context.compliance_policies(&permit, before, limit).await?;
+        let visible_policies = self.context.compliance_policies(&permit, before, limit).await?;
 
         let (policies, next_page_token) =
-            page.cut(&visible, encode_policy, |policy| policy.version);
+            page.cut(&visible_policies, encode_policy, |policy| policy.version);
         Ok(v1::ListCompliancePoliciesResponse { policies, next_page_token })
     }
 
-    async fn exemptions(
+    async fn list_exemptions(
         &self,
         permit: Permit,
         (filter, page): (ExemptionFilter, ExemptionPage),
     ) -> Result<v1::ListExemptionsResponse, ServiceError> {
         let after = page.after.clone();
         let limit = page.limit();
-        let (listed, sequence) = self.context.exemptions(&permit, filter, after, limit).await?;
+        let list = self.context.exemptions(&permit, filter, after, limit).await?;
 
-        let (exemptions, next_page_token) = page.cut(&listed, encode_exemption, |entry| {
+        let (exemptions, next_page_token) = page.cut(&list.exemptions, encode_exemption, |entry| {
             (entry.exemption.scope(), entry.exemption.subject.clone())
         });
-        Ok(v1::ListExemptionsResponse { exemptions, next_page_token, sequence })
+        Ok(v1::ListExemptionsResponse { exemptions, next_page_token, sequence: list.sequence })
     }
 }
 
@@ -63,9 +63,8 @@ fn encode_policy(policy: &VisiblePolicy) -> v1::CompliancePolicy {
     }
 }
 
-fn encode_exemption(
-    ListedExemption { exemption, host_name, mount_point }: &ListedExemption,
-) -> v1::Exemption {
+fn encode_exemption(entry: &ListedExemption) -> v1::Exemption {
+    let ListedExemption { exemption, host_name, mount_point } = entry;
     v1::Exemption {
         user: exemption.subject.user().map(encode::user),
         volume_id: exemption.subject.volume().map(|id| id.to_string()).unwrap_or_default(),
@@ -83,7 +82,7 @@ fn encode_exemption(
 }
 
 /// Decodes the subject of an exemption: the user if there is one, otherwise the volume or device.
-fn subject(
+fn decode_subject(
     user: Option<v1::User>,
     device: Option<DeviceId>,
     volume_id: &str,
@@ -116,7 +115,7 @@ impl ApiRequest for v1::RequestExemptionRequest {
         let id = decode::request_id(&self.request_id)?;
         let device = decode::optional_id("device_id", &self.device_id)?;
         let request = RequestExemption {
-            subject: subject(self.user, device, &self.volume_id)?,
+            subject: decode_subject(self.user, device, &self.volume_id)?,
             device,
             reason: decode::required_reason(self.reason)?,
         };
@@ -130,7 +129,8 @@ impl ApiRequest for v1::RequestExemptionRequest {
 
 parser!(v1::DecideExemptionRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    let days = if request.days == 0 { limits::DEFAULT_EXEMPTION_DAYS } else { request.days };
+    let is_days_unset = request.days == 0;
+    let days = if is_days_unset { limits::DEFAULT_EXEMPTION_DAYS } else { request.days };
     if days > limits::MAX_EXEMPTION_DAYS {
         let problem = format!("must be 1 to {}", limits::MAX_EXEMPTION_DAYS);
         return Err(FieldError::new("days", problem).into());
@@ -143,7 +143,7 @@ parser!(v1::DecideExemptionRequest, ChangeRequest, |request| {
     }
 
     let decide = DecideExemption {
-        subject: subject(request.user, device, &request.volume_id)?,
+        subject: decode_subject(request.user, device, &request.volume_id)?,
         device,
         approve: request.approve,
         days,

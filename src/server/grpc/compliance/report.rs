@@ -53,37 +53,42 @@ pub(in crate::grpc) struct RecoveryAuditQuery {
 }
 
 impl Api {
-    async fn run_report(
-        &self,
-        permit: Permit,
-        (query, ReportOptions { stale, csv }): (ReportQuery, ReportOptions),
-    ) -> Result<Parts, ServiceError> {
-        let ReportQuery { report, selection, ids_only } = query;
+    async fn run_report(&self, permit: Permit, query: ReportQuery) -> Result<Parts, ServiceError> {
+        let ReportQuery { report, selection, ids_only, options } = query;
+        let ReportOptions { stale, csv } = options;
         let running = self.reports.run(&permit, report, selection, stale).await?;
         if ids_only {
-            return Ok(id_parts(running));
+            return Ok(stream_device_ids(running));
         }
 
-        let parts = if csv { report_parts::<Csv> } else { report_parts::<Cells> };
-        Ok(parts(running, stale))
+        if csv {
+            Ok(stream_report::<Csv>(running, stale))
+        } else {
+            Ok(stream_report::<Cells>(running, stale))
+        }
     }
 
     async fn run_recovery_audit(
         &self,
         permit: Permit,
-        RecoveryAuditQuery { query, range, options, records }: RecoveryAuditQuery,
+        request: RecoveryAuditQuery,
     ) -> Result<Responses<v1::RunRecoveryAuditResponse>, ServiceError> {
+        let RecoveryAuditQuery { query, range, options, records } = request;
         let listing = self.audit.list(&permit, range, options.stale).await?;
 
         let NamedDevices { named, merged } = self.context.devices_named(&query.computer).await?;
         let user_domains = self.context.user_domains()?;
         let query = RecoveryAuditFilter { named, merged, user_domains, ..query };
         if records {
-            return Ok(audit_records(query, listing));
+            return Ok(stream_audit_records(query, listing));
         }
 
-        let parts = if options.csv { audit_parts::<Csv> } else { audit_parts::<Cells> };
-        let parts = parts(query, listing, self.context.now(), options.stale);
+        let now = self.context.now();
+        let parts = if options.csv {
+            stream_recovery_audit::<Csv>(query, listing, now, options.stale)
+        } else {
+            stream_recovery_audit::<Cells>(query, listing, now, options.stale)
+        };
         Ok(Box::pin(
             parts.map_ok(|part| v1::RunRecoveryAuditResponse {
                 part: Some(part),
@@ -100,11 +105,11 @@ impl Api {
         let mut export = Export::begin(Arc::clone(&self.context), &permit, stale).await?;
 
         Ok(Box::pin(async_stream::try_stream! {
-            let tables = ExportTable::ALL.iter().map(table).collect();
+            let tables = ExportTable::ALL.iter().map(encode_table).collect();
             yield v1::ExportReportsResponse { tables, lines: Vec::new() };
 
             while let Some(lines) = export.next_lines().await? {
-                for lines in split_into_messages(lines.into_iter().map(exported_line)) {
+                for lines in split_into_messages(lines.into_iter().map(encode_exported_line)) {
                     yield v1::ExportReportsResponse { tables: Vec::new(), lines };
                 }
             }
@@ -127,8 +132,10 @@ trait WireFormat: LineSink {
 
 impl WireFormat for Cells {
     fn parts(self) -> Vec<v1::RunReportResponse> {
-        let parts = split_into_messages(self.lines.into_iter().map(report_line)).into_iter();
-        parts.map(|lines| v1::RunReportResponse { lines, ..Default::default() }).collect()
+        split_into_messages(self.lines.into_iter().map(encode_report_line))
+            .into_iter()
+            .map(|lines| v1::RunReportResponse { lines, ..Default::default() })
+            .collect()
     }
 }
 
@@ -140,13 +147,15 @@ impl WireFormat for Csv {
 
     fn parts(self) -> Vec<v1::RunReportResponse> {
         let bytes = Bytes::from(self.into_bytes());
-        let pieces =
-            bytes.chunks(limits::MAX_MESSAGE_BYTES / 2).map(|piece| bytes.slice_ref(piece));
-        pieces.map(|csv| v1::RunReportResponse { csv, ..Default::default() }).collect()
+        bytes
+            .chunks(limits::MAX_MESSAGE_BYTES / 2)
+            .map(|piece| bytes.slice_ref(piece))
+            .map(|csv| v1::RunReportResponse { csv, ..Default::default() })
+            .collect()
     }
 }
 
-fn report_parts<F: WireFormat>(mut running: ReportStream, stale: bool) -> Parts {
+fn stream_report<F: WireFormat>(mut running: ReportStream, stale: bool) -> Parts {
     let heading = running.heading;
     Box::pin(async_stream::try_stream! {
         yield v1::RunReportResponse {
@@ -157,9 +166,9 @@ fn report_parts<F: WireFormat>(mut running: ReportStream, stale: bool) -> Parts 
             total_devices: heading.total as u64,
             total_is_upper_bound: heading.is_upper_bound,
             linearizable: !stale,
-            counts: running.figures.counts.map(counts),
-            trend: running.figures.trend.iter().map(daily_compliance).collect(),
-            filter_values: running.filter_values.take().map(filter_values),
+            counts: running.figures.counts.map(encode_counts),
+            trend: running.figures.trend.iter().map(encode_daily_compliance).collect(),
+            filter_values: running.filter_values.take().map(encode_filter_values),
             ..F::head(running.report().columns())
         };
 
@@ -176,7 +185,7 @@ fn report_parts<F: WireFormat>(mut running: ReportStream, stale: bool) -> Parts 
 }
 
 /// Streams the ids of a report's devices.
-fn id_parts(mut running: ReportStream) -> Parts {
+fn stream_device_ids(mut running: ReportStream) -> Parts {
     Box::pin(async_stream::try_stream! {
         while let Some(ids) = running.next_ids().await? {
             let device_ids = ids.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect();
@@ -188,12 +197,12 @@ fn id_parts(mut running: ReportStream) -> Parts {
     })
 }
 
-fn filter_values(values: FilterValues) -> v1::FilterValues {
+fn encode_filter_values(values: FilterValues) -> v1::FilterValues {
     let FilterValues { groups, operating_systems, agent_versions } = values;
     v1::FilterValues { groups, operating_systems, agent_versions }
 }
 
-fn audit_parts<F: WireFormat>(
+fn stream_recovery_audit<F: WireFormat>(
     query: RecoveryAuditFilter,
     mut listing: Listing,
     now: Timestamp,
@@ -209,7 +218,7 @@ fn audit_parts<F: WireFormat>(
             ..F::head(&AUDIT_COLUMNS)
         };
 
-        while let Some(lines) = requests::<F>(&query, &mut listing).await? {
+        while let Some(lines) = next_request_lines::<F>(&query, &mut listing).await? {
             for part in lines.parts() {
                 yield part;
             }
@@ -218,7 +227,7 @@ fn audit_parts<F: WireFormat>(
 }
 
 /// Streams the audit records for which the recovery audit report has a line.
-fn audit_records(
+fn stream_audit_records(
     query: RecoveryAuditFilter,
     mut listing: Listing,
 ) -> Responses<v1::RunRecoveryAuditResponse> {
@@ -234,7 +243,7 @@ fn audit_records(
 
 /// Returns the recovery audit report's lines (possibly none) for the next page of audit records, or
 /// `None` at the end.
-async fn requests<L: LineSink>(
+async fn next_request_lines<L: LineSink>(
     query: &RecoveryAuditFilter,
     listing: &mut Listing,
 ) -> Result<Option<L>, ServiceError> {
@@ -247,7 +256,7 @@ async fn requests<L: LineSink>(
     Ok(Some(lines))
 }
 
-const fn counts(counts: Counts) -> v1::ComplianceCounts {
+const fn encode_counts(counts: Counts) -> v1::ComplianceCounts {
     v1::ComplianceCounts {
         compliant: counts.of(ComplianceStatus::Compliant),
         non_compliant: counts.of(ComplianceStatus::NonCompliant),
@@ -263,7 +272,7 @@ const fn counts(counts: Counts) -> v1::ComplianceCounts {
     }
 }
 
-const fn daily_compliance(day: &DailyCompliance) -> v1::DailyCompliance {
+const fn encode_daily_compliance(day: &DailyCompliance) -> v1::DailyCompliance {
     v1::DailyCompliance { day_ms: day.day.as_millis(), percent_compliant: day.percent }
 }
 
@@ -271,6 +280,8 @@ impl ApiRequest for v1::RunRecoveryAuditRequest {
     type Parsed = RecoveryAuditQuery;
 
     fn parse(self) -> Result<Self::Parsed, ServiceError> {
+        // Both enums have an unspecified value 0, which means no filter, and two named values. The
+        // value 1 means a successful request for `result`, and a password for `key_type`.
         let [successful, key_type] = [self.result, self.key_type].map(|value| match value {
             0 => Ok(None),
             1 => Ok(Some(true)),
@@ -316,18 +327,18 @@ impl ApiRequest for v1::ExportReportsRequest {
     }
 }
 
-fn table(table: &ExportTable) -> v1::ExportedTable {
-    let column = |(name, numbers): &(&str, bool)| v1::ExportedColumn {
-        name: (*name).to_owned(),
-        numbers: *numbers,
-    };
-    let columns = table.columns().iter().map(column).collect();
+fn encode_table(table: &ExportTable) -> v1::ExportedTable {
+    let columns = table
+        .columns()
+        .iter()
+        .map(|(name, numbers)| v1::ExportedColumn { name: (*name).to_owned(), numbers: *numbers })
+        .collect();
     v1::ExportedTable { name: table.name().to_owned(), columns }
 }
 
-fn exported_line((table, cells): ExportLine) -> v1::ExportedLine {
+fn encode_exported_line((table, cells): ExportLine) -> v1::ExportedLine {
     // The cast is safe, because there are only a dozen tables.
-    v1::ExportedLine { table: table as u32, cells: cells.into_iter().map(cell).collect() }
+    v1::ExportedLine { table: table as u32, cells: cells.into_iter().map(encode_cell).collect() }
 }
 
 /// A parsed request to run a report.
@@ -335,21 +346,24 @@ pub(in crate::grpc) struct ReportQuery {
     report: Report,
     selection: Selection,
     ids_only: bool,
+    options: ReportOptions,
 }
 
 impl ApiRequest for v1::RunReportRequest {
-    type Parsed = (ReportQuery, ReportOptions);
+    type Parsed = ReportQuery;
 
     fn parse(self) -> Result<Self::Parsed, ServiceError> {
-        let unknown = || {
+        let Some(report) = Report::named(&self.report) else {
             let names: Vec<_> = Report::ALL.iter().map(|report| report.name()).collect();
-            FieldError::new("report", format!("must be one of {}", names.join(", ")))
+            let problem = format!("must be one of {}", names.join(", "));
+            return Err(FieldError::new("report", problem).into());
         };
-        let report = Report::named(&self.report).ok_or_else(unknown)?;
 
-        let status = match self.compliance_status {
-            0 => None,
-            status => Some(decode::compliance_status("compliance_status", status)?),
+        let has_status_filter = self.compliance_status != 0;
+        let status = if has_status_filter {
+            Some(decode::compliance_status("compliance_status", self.compliance_status)?)
+        } else {
+            None
         };
         if self.reason.is_some_and(|code| code >= ReasonCodes::COUNT) {
             return Err(FieldError::new("reason", "must be a code from 0 to 29").into());
@@ -368,9 +382,10 @@ impl ApiRequest for v1::RunReportRequest {
         if page.after.as_ref().is_some_and(|(token_order, _)| *token_order != order) {
             return Err(FieldError::new("page_token", "is of a report in another order").into());
         }
-        let limit = if self.page_size == 0 { usize::MAX } else { page.size };
+        let is_paged = self.page_size != 0;
+        let limit = if is_paged { page.size } else { usize::MAX };
 
-        // The report table holds users as DOMAIN\name.
+        // Convert the user to the form DOMAIN\name, in which the report table holds users.
         let user = self.user.parse::<User>().map_or(self.user, |user| user.to_string());
         let filter = Filter {
             status,
@@ -380,7 +395,7 @@ impl ApiRequest for v1::RunReportRequest {
             group: decode::optional_id("group", &self.group)?,
             silent_days: self.silent_days,
             retired_days: self.retired_days,
-            state: listed_state(self.state)?,
+            state: decode_listed_state(self.state)?,
             search: SearchWords::new(decode::name("search", self.search)?.as_str())?,
             operating_system: decode::name("operating_system", self.operating_system)?.to_string(),
             agent_version: decode::name("agent_version", self.agent_version)?.to_string(),
@@ -392,7 +407,7 @@ impl ApiRequest for v1::RunReportRequest {
             return Err(FieldError::new("stranded_only", "is only for key-health").into());
         }
 
-        let draft = draft(self.policy, report, order, &filter)?;
+        let draft = parse_draft_policy(self.policy, report, order, &filter)?;
         let after = page.after.map(|(_, mark)| mark);
         let descending = self.descending;
         let skip = self.skip as usize;
@@ -400,7 +415,7 @@ impl ApiRequest for v1::RunReportRequest {
         let selection =
             Selection { filter, draft, order, descending, after, skip, limit, with_filter_values };
         let options = ReportOptions { stale: self.stale, csv: self.csv };
-        Ok((ReportQuery { report, selection, ids_only: self.ids_only }, options))
+        Ok(ReportQuery { report, selection, ids_only: self.ids_only, options })
     }
 
     fn stale(&self) -> bool {
@@ -409,7 +424,7 @@ impl ApiRequest for v1::RunReportRequest {
 }
 
 /// Parses the policy against which a report evaluates the devices instead of the one in force.
-fn draft(
+fn parse_draft_policy(
     text: Option<String>,
     report: Report,
     order: Order,
@@ -433,7 +448,7 @@ fn draft(
 }
 
 /// Decodes the device state that a report is limited to.
-fn listed_state(state: i32) -> Result<Option<DeviceState>, FieldError> {
+fn decode_listed_state(state: i32) -> Result<Option<DeviceState>, FieldError> {
     match v1::DeviceState::try_from(state) {
         Ok(v1::DeviceState::Unspecified) => Ok(None),
         Ok(v1::DeviceState::Active) => Ok(Some(DeviceState::Active)),
@@ -456,6 +471,8 @@ fn split_into_messages<M: Message>(lines: impl Iterator<Item = M>) -> Vec<Vec<M>
         if !budget.try_add(&line) {
             parts.push(std::mem::take(&mut part));
             budget = MessageBudget::default();
+
+            // The line starts the next message, so count it towards the new budget.
             budget.try_add(&line);
         }
         part.push(line);
@@ -465,26 +482,26 @@ fn split_into_messages<M: Message>(lines: impl Iterator<Item = M>) -> Vec<Vec<M>
     parts
 }
 
-fn report_line(cells: Vec<Cell>) -> v1::ReportLine {
-    v1::ReportLine { cells: cells.into_iter().map(cell).collect() }
+fn encode_report_line(cells: Vec<Cell>) -> v1::ReportLine {
+    v1::ReportLine { cells: cells.into_iter().map(encode_cell).collect() }
 }
 
-fn cell(cell: Cell) -> v1::ReportCell {
+fn encode_cell(cell: Cell) -> v1::ReportCell {
     use v1::report_cell::{Status, Value};
 
-    let named = |name: &str, status| (Value::Text(name.to_owned()), Some(status));
+    let text_with_status = |name: &str, status| (Value::Text(name.to_owned()), Some(status));
     let (value, status) = match cell {
         Cell::Text(text) => (Value::Text(text), None),
         Cell::LostDevice(name) => (Value::Text(name), Some(Status::Lost(true))),
         Cell::Number(number) => (Value::Number(number), None),
         Cell::Percent(percent) => (Value::Percent(percent), None),
         Cell::Time(time) => (Value::TimeMs(time.as_millis()), None),
-        Cell::Compliance(status) => named(
+        Cell::Compliance(status) => text_with_status(
             status.as_str(),
             Status::ComplianceStatus(encode::compliance_status(status).into()),
         ),
         Cell::Key(status) => {
-            named(status.as_str(), Status::KeyStatus(encode::key_status(status).into()))
+            text_with_status(status.as_str(), Status::KeyStatus(encode::key_status(status).into()))
         }
     };
     v1::ReportCell { value: Some(value), status }

@@ -15,7 +15,7 @@ use crate::grpc::{decode, encode};
 use holdfast_service::ServiceError;
 
 handlers! {
-    ListChanges(ListChangesRequest) => changes;
+    ListChanges(ListChangesRequest) => list_changes;
     ApproveChange(ApproveChangeRequest) => approve_change;
     CancelChange(CancelChangeRequest);
     SetMode(SetModeRequest);
@@ -31,34 +31,37 @@ pub(in crate::grpc) struct AppointmentRequest {
 }
 
 impl Api {
-    async fn changes(
+    async fn list_changes(
         &self,
         permit: Permit,
         page: Page<u64>,
     ) -> Result<v1::ListChangesResponse, ServiceError> {
         let after = page.after.unwrap_or(0);
         let limit = page.limit();
-        let read = self.context.read_linearizable(&permit, move |view| {
-            let settings = query::settings(view, &SettingGroup::ALL)?;
-            let mut described = Vec::new();
-            for change in query::pending_changes(view, after, limit)? {
-                described.push((query::describe_change(view, &change)?, change));
-            }
-            Ok((described, settings))
-        });
-        let (described, settings) = read.await?;
+        let (descriptions, settings) = self
+            .context
+            .read_linearizable(&permit, move |view| {
+                let settings = query::settings(view, &SettingGroup::ALL)?;
+                let mut descriptions = Vec::new();
+                for change in query::pending_changes(view, after, limit)? {
+                    descriptions.push((query::describe_change(view, &change)?, change));
+                }
+                Ok((descriptions, settings))
+            })
+            .await?;
 
         let own_credentials =
             query::credentials_of(self.context.consensus().state_store(), permit.caller().actor())?;
-        let mut named = Vec::new();
-        for (description, change) in described {
+        let mut messages = Vec::new();
+        for (description, change) in descriptions {
             let proposer = self.context.display_name(&change.command.actor, change.proposed_at)?;
-            let mut encoded = encode_change(&change, &settings, proposer, description);
-            encoded.own = own_credentials.contains(&change.command.actor);
-            named.push(encoded);
+            let mut message = encode_change(&change, &settings, proposer, description);
+            message.own = own_credentials.contains(&change.command.actor);
+            messages.push(message);
         }
 
-        let (changes, next_page_token) = page.cut(&named, Clone::clone, |change| change.change_id);
+        let (changes, next_page_token) =
+            page.cut(&messages, Clone::clone, |change| change.change_id);
         Ok(v1::ListChangesResponse { changes, next_page_token })
     }
 
@@ -80,14 +83,15 @@ impl Api {
     async fn appoint_administrator(
         &self,
         permit: Permit,
-        AppointmentRequest { id, appointment, root }: AppointmentRequest,
+        request: AppointmentRequest,
     ) -> Result<v1::AppointAdministratorResponse, ServiceError> {
-        let root_check = self.context.root_check_of(&root)?;
-        let body = CommandBody::AppointAdministrator(Appointment { root_check, ..appointment });
+        let root_check = self.context.root_check_of(&request.root)?;
+        let body =
+            CommandBody::AppointAdministrator(Appointment { root_check, ..request.appointment });
 
-        let done = self.context.change(&permit, id, body).await?;
-        let position = Some(encode::position(done.position));
-        Ok(v1::AppointAdministratorResponse { changed: done.changed, position })
+        let outcome = self.context.change(&permit, request.id, body).await?;
+        let position = Some(encode::position(outcome.position));
+        Ok(v1::AppointAdministratorResponse { changed: outcome.changed, position })
     }
 }
 
@@ -97,12 +101,12 @@ parser!(v1::ListChangesRequest, Page<u64>, |request| {
 
 parser!(v1::ApproveChangeRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    Ok((id, CommandBody::ApproveChange(change_id(request.change_id)?)))
+    Ok((id, CommandBody::ApproveChange(decode_change_id(request.change_id)?)))
 });
 
 parser!(v1::CancelChangeRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    Ok((id, CommandBody::CancelChange(change_id(request.change_id)?)))
+    Ok((id, CommandBody::CancelChange(decode_change_id(request.change_id)?)))
 });
 
 parser!(v1::SetModeRequest, ChangeRequest, |request| {
@@ -124,7 +128,7 @@ parser!(v1::AppointAdministratorRequest, AppointmentRequest, |request| {
     Ok(AppointmentRequest { id, appointment, root })
 });
 
-pub(in crate::grpc) fn change_id(id: u64) -> Result<u64, FieldError> {
+pub(in crate::grpc) fn decode_change_id(id: u64) -> Result<u64, FieldError> {
     if id == 0 { Err(FieldError::new("change_id", "must be 1 or more")) } else { Ok(id) }
 }
 
@@ -140,9 +144,8 @@ fn devices_of(body: &CommandBody) -> Vec<DeviceId> {
         | CommandBody::DeleteDevice { device, .. }
         | CommandBody::UnmergeDevice { old: device }
         | CommandBody::EndInheritance { device: Some(device), .. } => vec![*device],
-        CommandBody::EndClaim { claimant, device } => {
-            [*claimant].into_iter().chain(*device).collect()
-        }
+        CommandBody::EndClaim { claimant, device: Some(device) } => vec![*claimant, *device],
+        CommandBody::EndClaim { claimant, device: None } => vec![*claimant],
         _ => Vec::new(),
     }
 }
@@ -151,7 +154,7 @@ fn encode_change(
     change: &PendingChange,
     settings: &Settings,
     proposer_name: String,
-    query::ChangeDescription { title, warnings, notes }: query::ChangeDescription,
+    description: query::ChangeDescription,
 ) -> v1::PendingChange {
     let details = match &change.command.body {
         CommandBody::EditSettings(edits) => {
@@ -161,21 +164,11 @@ fn encode_change(
         _ => Vec::new(),
     };
 
-    let proposed = |details: &AuditDetails| v1::ProposedSetting {
-        key: details.get(Detail::Setting).unwrap_or_default().to_owned(),
-        value: details
-            .get(Detail::OldValue)
-            .or(details.get(Detail::KeptValue))
-            .unwrap_or_default()
-            .to_owned(),
-        proposed: details.get(Detail::NewValue).map(str::to_owned),
-    };
-
     v1::PendingChange {
-        title,
-        warnings,
-        notes,
-        settings: details.iter().map(proposed).collect(),
+        title: description.title,
+        warnings: description.warnings,
+        notes: description.notes,
+        settings: details.iter().map(encode_proposed_setting).collect(),
         own: false,
         proposer_name,
         device_ids: devices_of(&change.command.body).iter().map(ToString::to_string).collect(),
@@ -186,5 +179,15 @@ fn encode_change(
         effective_at_ms: change.effective_at().as_millis(),
         is_erasure: matches!(change.command.body, CommandBody::EraseUser(_)),
         needs_approval: change.needs_approval(),
+    }
+}
+
+/// Encodes the current and the proposed value of a setting.
+fn encode_proposed_setting(details: &AuditDetails) -> v1::ProposedSetting {
+    let current_value = details.get(Detail::OldValue).or(details.get(Detail::KeptValue));
+    v1::ProposedSetting {
+        key: details.get(Detail::Setting).unwrap_or_default().to_owned(),
+        value: current_value.unwrap_or_default().to_owned(),
+        proposed: details.get(Detail::NewValue).map(str::to_owned),
     }
 }

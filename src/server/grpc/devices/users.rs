@@ -20,7 +20,7 @@ use crate::grpc::{decode, encode};
 const NOT_IN_ACCOUNTS: &str = r#""/\[]:;|=,+*?<>"#;
 
 impl Api {
-    pub(in crate::grpc) async fn users(
+    pub(in crate::grpc) async fn list_device_users(
         &self,
         permit: Permit,
         device: DeviceId,
@@ -36,7 +36,9 @@ impl Api {
             .await?
             .ok_or(ServiceError::NoSuchDevice)?;
 
-        Ok(v1::ListDeviceUsersResponse { users: summaries.iter().map(user).collect() })
+        Ok(v1::ListDeviceUsersResponse {
+            users: summaries.iter().map(encode_user_summary).collect(),
+        })
     }
 
     pub(in crate::grpc) async fn plan_key_assignments(
@@ -44,21 +46,26 @@ impl Api {
         permit: Permit,
         rows: Vec<Result<ComputerUser, FieldError>>,
     ) -> Result<v1::PlanKeyAssignmentsResponse, ServiceError> {
-        let read = self.context.read_linearizable(&permit, move |view| {
-            let mut planned = Vec::new();
-            for row in rows {
-                planned.push(match row {
-                    Ok(row) => encode_plan(&query::plan_key_assignment(view, &row)?),
-                    Err(error) => {
-                        v1::PlannedKeyAssignment { note: error.to_string(), ..Default::default() }
-                    }
-                });
-            }
+        let plans = self
+            .context
+            .read_linearizable(&permit, move |view| {
+                let mut plans = Vec::new();
+                for row in rows {
+                    let plan = match row {
+                        Ok(row) => encode_plan(&query::plan_key_assignment(view, &row)?),
+                        Err(error) => v1::PlannedKeyAssignment {
+                            note: error.to_string(),
+                            ..Default::default()
+                        },
+                    };
+                    plans.push(plan);
+                }
 
-            Ok(planned)
-        });
+                Ok(plans)
+            })
+            .await?;
 
-        Ok(v1::PlanKeyAssignmentsResponse { rows: read.await? })
+        Ok(v1::PlanKeyAssignmentsResponse { rows: plans })
     }
 }
 
@@ -70,16 +77,17 @@ parser!(v1::AssignUserRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let change = UserChange {
         device: decode::id("device_id", &request.device_id)?,
-        user: assignable_user(request.user)?,
+        user: decode_assignable_user(request.user)?,
         key: decode::optional_id("key_id", &request.key_id)?,
     };
     Ok((id, CommandBody::AssignUser(change)))
 });
 
-// An invalid row is held back like a doubtful one, so that it does not hide the other results.
+// An invalid row does not fail the request. It gets a note in the response, like a row that cannot
+// be assigned, so that the results of the other rows are still returned.
 parser!(v1::PlanKeyAssignmentsRequest, Vec<Result<ComputerUser, FieldError>>, |request| {
     KeyAssignment::check_row_count(request.rows.len())?;
-    Ok(request.rows.into_iter().map(computer_user).collect())
+    Ok(request.rows.into_iter().map(decode_computer_user).collect())
 });
 
 parser!(v1::AssignKeysRequest, ChangeRequest, |request| {
@@ -90,8 +98,8 @@ parser!(v1::AssignKeysRequest, ChangeRequest, |request| {
     for row in request.rows {
         rows.push(KeyAssignment {
             device: decode::id("device_id", &row.device_id)?,
-            user: assignable_user(row.user)?,
-            keys: key_ids(&row.key_ids)?,
+            user: decode_assignable_user(row.user)?,
+            keys: decode_key_ids(&row.key_ids)?,
         });
     }
     Ok((id, CommandBody::AssignKeys(rows)))
@@ -104,24 +112,24 @@ parser!(v1::RemoveUserRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::RemoveUser(UserRemoval { device, user })))
 });
 
-fn computer_user(row: v1::ComputerUser) -> Result<ComputerUser, FieldError> {
+fn decode_computer_user(row: v1::ComputerUser) -> Result<ComputerUser, FieldError> {
     let computer = match row.computer.parse() {
         Ok(id) => Computer::Id(id),
         Err(_) => Computer::Name(SearchTerm::new("computer", &row.computer)?),
     };
-    let keys = if row.key_ids.is_empty() { BTreeSet::new() } else { key_ids(&row.key_ids)? };
+    let keys = if row.key_ids.is_empty() { BTreeSet::new() } else { decode_key_ids(&row.key_ids)? };
 
-    Ok(ComputerUser { computer, user: assignable_user(row.user)?, keys })
+    Ok(ComputerUser { computer, user: decode_assignable_user(row.user)?, keys })
 }
 
-fn key_ids(ids: &[String]) -> Result<BTreeSet<ProtectorId>, FieldError> {
+fn decode_key_ids(ids: &[String]) -> Result<BTreeSet<ProtectorId>, FieldError> {
     KeyAssignment::check_key_count(ids.len())?;
     ids.iter().map(|id| decode::id("key_ids", id)).collect()
 }
 
-/// Parses a user, and rejects a name that cannot be an account. A removal accepts such a name,
-/// because a device may report it.
-fn assignable_user(user: Option<v1::User>) -> Result<User, FieldError> {
+/// Parses a user, and rejects a name with characters that no account can have. `RemoveUser` does
+/// not use this check, because a device may have reported a user with these characters.
+fn decode_assignable_user(user: Option<v1::User>) -> Result<User, FieldError> {
     let user = decode::named_user(user.unwrap_or_default())?;
 
     for (field, part) in [("user.domain", user.domain()), ("user.name", user.name())] {
@@ -139,11 +147,10 @@ fn encode_plan(plan: &PlannedAssignment) -> v1::PlannedKeyAssignment {
     let key_ids: Vec<_> = plan.keys.iter().map(ToString::to_string).collect();
 
     let Some(problem) = plan.problem else {
-        let already_assigned = plan.is_assigned;
         return v1::PlannedKeyAssignment {
             device_id,
             key_ids,
-            already_assigned,
+            already_assigned: plan.is_assigned,
             note: String::new(),
         };
     };
@@ -168,7 +175,7 @@ pub(in crate::grpc) fn encode_change(change: &PrimaryUserChange) -> v1::PrimaryU
     }
 }
 
-fn user(summary: &UserSummary) -> v1::DeviceUser {
+fn encode_user_summary(summary: &UserSummary) -> v1::DeviceUser {
     let entry = &summary.entry;
     v1::DeviceUser {
         user: Some(encode::user(&entry.user)),

@@ -14,7 +14,7 @@ parser!(v1::ReportSyncRequest, ChangeRequest, |request| {
         .ok_or_else(|| FieldError::new("report.outcome", "is missing or unknown"))?;
 
     let report = SyncReport {
-        source: source("report.source", report.source)?,
+        source: decode_source("report.source", report.source)?,
         outcome,
         problem: Text::free("report.problem", report.problem)?,
         keys: report.keys,
@@ -30,13 +30,14 @@ parser!(v1::ReportSyncRequest, ChangeRequest, |request| {
 
 parser!(v1::ForgetSyncRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    Ok((id, CommandBody::ForgetSync(source("source", request.source)?)))
+    Ok((id, CommandBody::ForgetSync(decode_source("source", request.source)?)))
 });
 
-/// Parses the name of a source. The name becomes a metric label, which is written unescaped.
-fn source(field: &'static str, text: String) -> Result<Text, FieldError> {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
-    if text.is_empty() || !text.bytes().all(is_plain) {
+/// Parses the name of a source. Only a few characters are allowed, because the name becomes a
+/// metric label, which is written unescaped.
+fn decode_source(field: &'static str, text: String) -> Result<Text, FieldError> {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte));
+    if text.is_empty() || !is_plain {
         return Err(FieldError::new(field, "must be a host name or a tenant, without ldaps://"));
     }
 

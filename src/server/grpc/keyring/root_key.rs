@@ -42,7 +42,8 @@ impl Api {
         permit: Permit,
         stale: bool,
     ) -> Result<v1::GetSealStatusResponse, ServiceError> {
-        Ok(encode_status(self.root_key.status(&permit, stale).await?))
+        let status = self.root_key.status(&permit, stale).await?;
+        Ok(encode_status(status))
     }
 
     async fn give_share(
@@ -82,9 +83,10 @@ impl Api {
     async fn rotate(
         &self,
         permit: Permit,
-        RotationRequest { current, above, choice }: RotationRequest,
+        request: RotationRequest,
     ) -> Result<v1::RotateEscrowKeyResponse, ServiceError> {
-        let rotation = self.root_key.rotate(&permit, current, above, choice).await?;
+        let rotation =
+            self.root_key.rotate(&permit, request.current, request.above, request.choice).await?;
         Ok(v1::RotateEscrowKeyResponse {
             epoch: rotation.epoch.get(),
             suite: encode::cipher_suite(rotation.suite).into(),
@@ -113,7 +115,8 @@ impl Api {
         permit: Permit,
         new: NewRootKey,
     ) -> Result<v1::RekeyRootKeyResponse, ServiceError> {
-        Ok(v1::RekeyRootKeyResponse { changed: self.root_key.rekey(&permit, new).await? })
+        let changed = self.root_key.rekey(&permit, new).await?;
+        Ok(v1::RekeyRootKeyResponse { changed })
     }
 
     async fn renew_signer(
@@ -145,8 +148,9 @@ parser!(v1::GiveShareRequest, (RequestId, Share), |request| {
     let text = Secret::new(request.share.to_vec());
 
     let id = decode::request_id(&request.request_id)?;
-    let share = Share::parse(text.expose_secret());
-    Ok((id, share.map_err(|fault| FieldError::new("share", fault.to_string()))?))
+    let share = Share::parse(text.expose_secret())
+        .map_err(|fault| FieldError::new("share", fault.to_string()))?;
+    Ok((id, share))
 });
 
 parser!(v1::SealClusterRequest, (RequestId, Text), |request| {
@@ -158,19 +162,20 @@ parser!(v1::UnsealClusterRequest, RequestId, |request| {
 });
 
 parser!(v1::RotateEscrowKeyRequest, RotationRequest, |request| {
-    let suite = match request.suite {
-        0 => None,
-        suite => Some(decode::cipher_suite("suite", suite)?),
-    };
+    let has_suite = request.suite != 0;
+    let suite = if has_suite { Some(decode::cipher_suite("suite", request.suite)?) } else { None };
     let choice = SuiteChoice { suite, allow_downgrade: request.allow_downgrade };
 
-    match (request.current_epoch, request.above_epoch) {
-        (0, _) => Err(FieldError::new("current_epoch", "must be 1 or more").into()),
-        (_, u32::MAX) => Err(FieldError::new("above_epoch", "no number is above it").into()),
-        (current, above) => {
-            Ok(RotationRequest { current: Epoch::new(current), above: Epoch::new(above), choice })
-        }
+    if request.current_epoch == 0 {
+        return Err(FieldError::new("current_epoch", "must be 1 or more").into());
     }
+    if request.above_epoch == u32::MAX {
+        return Err(FieldError::new("above_epoch", "no number is above it").into());
+    }
+
+    let current = Epoch::new(request.current_epoch);
+    let above = Epoch::new(request.above_epoch);
+    Ok(RotationRequest { current, above, choice })
 });
 
 parser!(v1::ResealKeysRequest, Option<KeyRef>, |request| Ok(page::decode_page_token(
@@ -204,20 +209,23 @@ parser!(v1::RenewEscrowSignerRequest, Vec<Bytes>, |request| {
 
 /// Decodes the parameters with which a root key is split into key shares.
 pub(in crate::grpc) fn decode_share_set(set: &v1::ShareSet) -> Result<ShareSet, FieldError> {
-    let at = |field: &str| format!("share_set.{field}");
+    let path_of = |field: &str| format!("share_set.{field}");
 
     let mut id = [0; 8];
     hex::decode_to_slice(&set.id, &mut id)
-        .map_err(|_| FieldError::new(at("id"), "must have 16 hexadecimal digits"))?;
+        .map_err(|_| FieldError::new(path_of("id"), "must have 16 hexadecimal digits"))?;
 
     // A value that does not fit in a byte is above the limit anyway, so saturate.
-    let byte = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
-    ShareSet::new(ShareSetId::from_bytes(id), byte(set.shares), byte(set.threshold)).map_err(
-        |error| {
-            let field = if error.field == "key_shares" { "shares" } else { "threshold" };
-            FieldError::new(at(field), error.problem)
-        },
+    let saturate_to_u8 = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
+    ShareSet::new(
+        ShareSetId::from_bytes(id),
+        saturate_to_u8(set.shares),
+        saturate_to_u8(set.threshold),
     )
+    .map_err(|error| {
+        let field = if error.field == "key_shares" { "shares" } else { "threshold" };
+        FieldError::new(path_of(field), error.problem)
+    })
 }
 
 fn encode_share_set(set: &ShareSet) -> v1::ShareSet {

@@ -9,7 +9,7 @@ use holdfast_proto::peer::v1::unseal_service_server::{UnsealService, UnsealServi
 use holdfast_replication::raft::transport::root_key;
 use tonic::{Request, Response, Status};
 
-use crate::grpc::cluster::peer::sender;
+use crate::grpc::cluster::peer::authenticate_sender;
 use crate::grpc::status;
 use holdfast_service::{Context, PeerUnsealing};
 
@@ -45,12 +45,15 @@ impl UnsealService for UnsealApi {
     ) -> Result<Response<pb::GetRootKeyResponse>, Status> {
         let cluster = self.context.cluster();
         let now = self.context.now();
-        let (sender, caller) = sender(&request, &self.authorities, cluster, now)?;
+        let (sender, caller) = authenticate_sender(&request, &self.authorities, cluster, now)?;
         let public_key =
             root_key::decode_request(request.get_ref()).map_err(Status::invalid_argument)?;
 
-        let sealed_key = self.service.send_root_key(&sender, &caller, &public_key).await;
-        let sealed_key = sealed_key.map_err(|error| status::report(&self.context, &error))?;
+        let sealed_key = self
+            .service
+            .send_root_key(&sender, &caller, &public_key)
+            .await
+            .map_err(|error| status::report(&self.context, &error))?;
         Ok(Response::new(root_key::encode_response(&sealed_key)))
     }
 }

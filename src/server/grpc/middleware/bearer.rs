@@ -35,11 +35,10 @@ const SCHEME: &str = "bearer ";
 /// The operation name in the audit record when the certificate presented with a token is on the
 /// deny-list.
 const TOKEN_CALL: &str = "AccessToken";
-/// Maximum number of calls without a certificate that may wait for the check of their token. A
-/// forged token can cause such a wait, and the call occupies one of `limits.max_requests`
-/// meanwhile.
+/// Maximum number of calls without a certificate that may wait for the check of their token. Even a
+/// forged token can make its call wait, and a waiting call counts towards `limits.max_requests`.
 const MAX_WAITING_CHECKS: usize = 128;
-/// Maximum number of those calls from one address.
+/// Maximum number of calls from one address that may wait for the check of their token.
 const MAX_WAITING_CHECKS_PER_ADDRESS: usize = 32;
 
 /// Request extension with a caller that has already been authenticated, by a token or by the
@@ -120,7 +119,8 @@ impl BearerAuthLayer {
         headers: &mut HeaderMap,
         peer: &PeerCertificates,
     ) -> Option<Result<Arc<Caller>, Status>> {
-        Some(self.authenticate(take_token(headers)?, Some(peer)).await)
+        let token = take_token(headers)?;
+        Some(self.authenticate(token, Some(peer)).await)
     }
 
     /// Counts a login whose claims were rejected, and returns its status.
@@ -172,7 +172,7 @@ impl BearerAuthLayer {
         let certified_peer = peer.filter(|peer| !peer.chain().is_empty());
         let certificate = match certified_peer {
             Some(peer) => self
-                .operator_certificate(peer)?
+                .identify_certificate_holder(peer)?
                 .certificate()
                 .map(|presented| presented.fingerprint),
             None => None,
@@ -183,15 +183,20 @@ impl BearerAuthLayer {
                 let session = self.context.session(&key).await.map_err(AuthFailure::Other)?;
                 session.ok_or(TokenError::Expired)?.caller
             }
-            None if service_token::has_prefix(&token) => {
-                let account = self.context.service_account(&token).await;
-                account.map_err(AuthFailure::Other)?.ok_or(TokenError::ServiceToken)?
-            }
+            None if service_token::has_prefix(&token) => self
+                .context
+                .service_account(&token)
+                .await
+                .map_err(AuthFailure::Other)?
+                .ok_or(TokenError::ServiceToken)?,
             None => {
                 let tokens = self.tokens.borrow().clone().ok_or(TokenError::Off)?;
-                let caller = tokens.caller(&token, certificate, now).await;
-                let caller = self.context.resolve_groups(caller.map_err(AuthFailure::Token)?);
-                check_access(caller.map_err(AuthFailure::Other)?).map_err(AuthFailure::Token)?
+                let caller = tokens
+                    .authenticate(&token, certificate, now)
+                    .await
+                    .map_err(AuthFailure::Token)?;
+                let caller = self.context.resolve_groups(caller).map_err(AuthFailure::Other)?;
+                check_access(caller).map_err(AuthFailure::Token)?
             }
         };
 
@@ -203,7 +208,10 @@ impl BearerAuthLayer {
 
     /// Identifies the holder of the certificate presented with a token, who must be a user and not
     /// on the deny-list.
-    fn operator_certificate(&self, peer: &PeerCertificates) -> Result<Arc<Caller>, AuthFailure> {
+    fn identify_certificate_holder(
+        &self,
+        peer: &PeerCertificates,
+    ) -> Result<Arc<Caller>, AuthFailure> {
         let cluster = self.context.cluster();
         let now = self.context.now();
         let holder = identify_cached(peer, &self.authorities, cluster, now)
@@ -239,23 +247,26 @@ fn take_token(headers: &mut HeaderMap) -> Option<Result<Zeroizing<String>, Token
         return Some(Err(TokenError::Malformed("there are several of them")));
     }
 
-    let token = value.to_str().ok().and_then(|text| {
-        let (scheme, token) = text.split_at_checked(SCHEME.len())?;
-        scheme.eq_ignore_ascii_case(SCHEME).then(|| Zeroizing::new(token.trim().to_owned()))
-    });
-    Some(token.ok_or(TokenError::Malformed("authorization has to be `Bearer` and a token")))
+    if let Ok(text) = value.to_str()
+        && let Some((scheme, token)) = text.split_at_checked(SCHEME.len())
+        && scheme.eq_ignore_ascii_case(SCHEME)
+    {
+        return Some(Ok(Zeroizing::new(token.trim().to_owned())));
+    }
+    Some(Err(TokenError::Malformed("authorization has to be `Bearer` and a token")))
 }
 
-/// Runs the check of a token. It needs a slot only if it has to wait, so that a flood of forged
-/// tokens does not affect the tokens that this server can check at once.
+/// Runs the check of a token. The check takes a slot only if it cannot complete immediately. A
+/// flood of forged tokens can therefore fill the slots without affecting the tokens that need no
+/// waiting.
 async fn limit_waiting<T>(
     waiting: &Slots<IpAddr>,
     address: IpAddr,
     check: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     let mut check = pin!(check);
-    if let Some(checked) = futures::future::poll_immediate(&mut check).await {
-        return checked;
+    if let Some(outcome) = futures::future::poll_immediate(&mut check).await {
+        return outcome;
     }
     let _slot = waiting.take(address).map_err(|_| status::overloaded())?;
     check.await
@@ -320,12 +331,12 @@ where
 
         Box::pin(async move {
             let check = bearer.authenticate(token, peer.as_ref());
-            let checked = match peer.as_ref().filter(|peer| peer.chain().is_empty()) {
+            let outcome = match peer.as_ref().filter(|peer| peer.chain().is_empty()) {
                 Some(peer) => limit_waiting(&bearer.waiting, origin(peer.remote()), check).await,
                 None => check.await,
             };
 
-            match checked {
+            match outcome {
                 Ok(caller) => {
                     if let Some(peer) = &peer {
                         peer.mark_authenticated();

@@ -53,14 +53,14 @@ impl CallerLimits {
 
     /// Acquires a concurrency slot for one more call. Returns `None` if the caller, or all
     /// unprivileged callers together, are at their limit.
-    pub(in crate::grpc) fn take(&self, caller: Option<&Caller>) -> Option<CallSlot> {
-        let acquired = match caller {
+    pub(in crate::grpc) fn try_acquire_slot(&self, caller: Option<&Caller>) -> Option<CallSlot> {
+        let slot = match caller {
             Some(caller) if is_unprivileged(caller) => {
                 self.unprivileged.take(caller.actor().clone()).map(CallSlot::Unprivileged)
             }
             other => self.others.take(other.map(Caller::actor).cloned()).map(CallSlot::Other),
         };
-        acquired.ok()
+        slot.ok()
     }
 }
 
@@ -91,7 +91,7 @@ mod tests {
     fn users_without_a_role_share_the_devices_slots_and_leave_the_reserve_to_staff() {
         let limits = CallerLimits::new(64);
         let take_all = |caller: &Caller| -> Vec<CallSlot> {
-            std::iter::from_fn(|| limits.take(Some(caller))).collect()
+            std::iter::from_fn(|| limits.try_acquire_slot(Some(caller))).collect()
         };
 
         let slots: Vec<_> =
@@ -99,7 +99,7 @@ mod tests {
         assert_eq!(slots[0].len(), 4);
         assert_eq!(slots.iter().map(Vec::len).sum::<usize>(), 56, "an eighth is reserved");
 
-        assert!(limits.take(Some(&agent())).is_none());
+        assert!(limits.try_acquire_slot(Some(&agent())).is_none());
         assert_eq!(take_all(&oidc_user("ada", &[Role::Administrator])).len(), 16);
         assert_eq!(take_all(&alice()).len(), 16);
     }

@@ -7,9 +7,10 @@ use holdfast_service::{Context, ServiceError};
 
 use super::observe::is_health_check;
 
-/// Checks that a call through a proxy for devices is a device's call from a device. Enrolment has
-/// been served by an outer layer. A token is refused unexamined, so that the response does not
-/// reveal whether the token is valid.
+/// Checks a call that arrives through a proxy for devices: the caller must be a device, and the RPC
+/// must be meant for devices. Enrolment calls never get here, because an outer layer serves them. A
+/// call with a token is refused without checking the token, so that the response does not reveal
+/// whether the token is valid.
 pub(in crate::grpc) fn check(
     context: &Context,
     authorities: &Authorities,
@@ -33,8 +34,14 @@ pub(in crate::grpc) fn check(
 
 /// Returns true if an agent with a valid certificate may call the RPC at `path`.
 fn is_device_call(path: &str) -> bool {
-    let method = path.strip_prefix("/holdfast.v1.").and_then(|rest| rest.split_once('/'));
-    let operation = method
-        .and_then(|(_, method)| Operation::ALL.iter().find(|operation| operation.name() == method));
-    is_health_check(path) || operation.is_some_and(|operation| operation.is_for_devices())
+    if is_health_check(path) {
+        return true;
+    }
+
+    let Some(rest) = path.strip_prefix("/holdfast.v1.") else { return false };
+    let Some((_service, method)) = rest.split_once('/') else { return false };
+    Operation::ALL
+        .iter()
+        .find(|operation| operation.name() == method)
+        .is_some_and(|operation| operation.is_for_devices())
 }

@@ -44,12 +44,18 @@ pub struct EnrolmentLayer {
 impl EnrolmentLayer {
     /// Creates the layer. Its calls are counted in `metrics`.
     pub fn new(context: &Arc<Context>, sealing: Arc<Sealing>, metrics: RpcMetrics) -> Self {
-        let service = EnrolmentService::new(Arc::clone(context), sealing);
-        let service =
-            dispatch::routes(service, context, &[ANONYMOUS_HANDLERS], MAX_ENROLMENT_MESSAGE_BYTES);
+        let enrolment = EnrolmentService::new(Arc::clone(context), sealing);
+        let routes = dispatch::routes(
+            enrolment,
+            context,
+            &[ANONYMOUS_HANDLERS],
+            MAX_ENROLMENT_MESSAGE_BYTES,
+        );
 
-        // A total limit would be something for idle callers to fill. Eviction bounds the total.
-        let service = ObserveLayer::new(metrics, usize::MAX).layer(service);
+        // Set no total limit, because idle callers could fill it and lock out real devices. The
+        // total is still bounded, because each connection has one call at a time and excess
+        // anonymous connections are evicted.
+        let service = ObserveLayer::new(metrics, usize::MAX).layer(routes);
         Self { service, calls: Slots::new(usize::MAX, 1) }
     }
 }
@@ -91,12 +97,15 @@ where
             return futures::future::Either::Left(self.inner.call(request));
         };
 
-        let slot = self.enrolment.calls.take(remote);
-        // A router is always ready.
-        let call = slot.map(|slot| (slot, self.enrolment.service.call(request)));
+        let Ok(slot) = self.enrolment.calls.take(remote) else {
+            let refusal = std::future::ready(Ok(status::overloaded().into_http()));
+            return futures::future::Either::Right(Box::pin(refusal));
+        };
+        // `poll_ready` can be skipped, because a router is always ready.
+        let response = self.enrolment.service.call(request);
 
         futures::future::Either::Right(Box::pin(async move {
-            let Ok((_slot, response)) = call else { return Ok(status::overloaded().into_http()) };
+            let _slot = slot;
             response.await.map_err(|never| match never {})
         }))
     }
@@ -107,5 +116,8 @@ fn enrolling_caller(request: &Request<Body>) -> Option<SocketAddr> {
     let method = request.uri().path().strip_prefix('/')?.strip_prefix(SERVICE_NAME)?;
     let peer = request.extensions().get::<PeerCertificates>()?;
     let is_anonymous = peer.chain().is_empty() && !request.headers().contains_key(AUTHORIZATION);
-    (method.starts_with('/') && is_anonymous).then(|| peer.remote())
+    if !method.starts_with('/') || !is_anonymous {
+        return None;
+    }
+    Some(peer.remote())
 }

@@ -72,7 +72,7 @@ impl CallGuardLayer {
 
     /// Identifies a request's caller by its token or certificate. Returns `None` if that fails; the
     /// call is then passed on to its handler, which refuses it.
-    fn caller(&self, request: &Request<Body>) -> Option<IdentifiedCaller> {
+    fn identify_caller(&self, request: &Request<Body>) -> Option<IdentifiedCaller> {
         let peer = request.extensions().get::<PeerCertificates>();
         if let Some(TokenCaller(caller)) = request.extensions().get() {
             let peer = peer.filter(|peer| !peer.chain().is_empty()).cloned();
@@ -90,19 +90,19 @@ impl CallGuardLayer {
     /// Returns the gRPC status that refuses a caller who is denied or whose certificate is no
     /// longer trusted, or `None` if the call may continue. A denial is counted for the audit log.
     fn refusal(&self, identified: &IdentifiedCaller) -> Option<Status> {
-        self.check(identified, |caller| self.context.refuse_denied(caller, OPEN_CALL))
+        self.check_caller(identified, |caller| self.context.refuse_denied(caller, OPEN_CALL))
     }
 
     /// Returns the gRPC status that refuses a denied or no longer trusted caller, if any. Unlike
     /// `refusal`, it does not count the refusal for the audit log.
     fn refusal_uncounted(&self, identified: &IdentifiedCaller) -> Option<Status> {
-        self.check(identified, |caller| self.context.check_denied(caller))
+        self.check_caller(identified, |caller| self.context.check_denied(caller))
     }
 
     /// Checks the caller against the deny-list, and also the holder of the certificate presented
     /// with a token. The certificate's CA must still be trusted, but a call may outlast the expiry
     /// of the certificate with which it began.
-    fn check(
+    fn check_caller(
         &self,
         identified: &IdentifiedCaller,
         check_denied: impl Fn(&Caller) -> Result<(), ServiceError>,
@@ -118,15 +118,15 @@ impl CallGuardLayer {
             _ => Ok(()),
         };
 
-        self.status(certificate_check.and_then(|()| check_denied(&identified.caller)))
+        self.refusal_status(certificate_check.and_then(|()| check_denied(&identified.caller)))
     }
 
-    fn status(&self, checked: Result<(), ServiceError>) -> Option<Status> {
-        checked.err().map(|error| status::report(&self.context, &error))
+    fn refusal_status(&self, outcome: Result<(), ServiceError>) -> Option<Status> {
+        outcome.err().map(|error| status::report(&self.context, &error))
     }
 
     /// Watches the deny-list for one direction of a call. Only the response direction counts a
-    /// refusal.
+    /// refusal for the audit log, so that the refusal is not counted twice.
     fn watch(&self, identified: &IdentifiedCaller, side: Side) -> DenialWatch {
         let guard = self.clone();
         let identified = identified.clone();
@@ -173,12 +173,15 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let identified = self.guard.caller(&request);
+        let identified = self.guard.identify_caller(&request);
         let path = request.uri().path();
 
         let mut slot = None;
-        if let Some(limits) = self.guard.limits.as_ref().filter(|_| !is_health_check(path)) {
-            slot = limits.take(identified.as_ref().map(|identified| &*identified.caller));
+        if let Some(limits) = &self.guard.limits
+            && !is_health_check(path)
+        {
+            slot =
+                limits.try_acquire_slot(identified.as_ref().map(|identified| &*identified.caller));
             if slot.is_none() {
                 let answer = status::overloaded().into_http();
                 return Box::pin(std::future::ready(Ok(answer)));
@@ -198,6 +201,8 @@ where
         let request_watch = self.guard.watch(&identified, Side::Request);
         let response_watch = self.guard.watch(&identified, Side::Response);
 
+        // Leave the check to the handler if it checks the deny-list itself. A caller with many open
+        // calls is checked here anyway, so that a denied caller cannot flood the handlers.
         let checks_itself = SELF_CHECKING_PATHS.iter().any(|prefix| path.starts_with(prefix))
             && !slot.as_ref().is_some_and(CallSlot::exceeds_denied_limit);
         if !checks_itself && let Some(status) = self.guard.refusal(&identified) {
@@ -279,13 +284,14 @@ impl HttpBody for GuardedBody {
         }
 
         self.inner = None;
-        Poll::Ready(Some(match self.side {
-            Side::Request => Err(status),
-            Side::Response => {
-                let mut trailers = HeaderMap::new();
-                status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
-            }
-        }))
+        if self.side == Side::Request {
+            return Poll::Ready(Some(Err(status)));
+        }
+
+        // A gRPC response carries its status in the trailers.
+        let mut trailers = HeaderMap::new();
+        status.add_header(&mut trailers)?;
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -318,7 +324,7 @@ mod tests {
         let authorities = Authorities::new(node, agent, operators.authority()).unwrap();
         let guard = CallGuardLayer::new(Arc::clone(&bench.context), Arc::new(authorities));
 
-        let refused = |issued: &TestCertificate| {
+        let refusal_code = |issued: &TestCertificate| {
             let address = SocketAddr::from(([127, 0, 0, 1], 1));
             let peer = PeerCertificates::new(vec![issued.certificate.to_vec()], address);
             // The caller as identified when the call began.
@@ -327,10 +333,10 @@ mod tests {
                 .refusal(&IdentifiedCaller { caller, peer: Some(peer) })
                 .map(|status| status.code())
         };
-        let spec = || CertificateSpec::actor(&operator("alice"));
+        let alice_spec = || CertificateSpec::actor(&operator("alice"));
 
-        assert_eq!(refused(&operators.issue(&spec().expired())), None);
-        let other = TestCa::new("other").issue(&spec());
-        assert_eq!(refused(&other), Some(tonic::Code::Unauthenticated));
+        assert_eq!(refusal_code(&operators.issue(&alice_spec().expired())), None);
+        let other = TestCa::new("other").issue(&alice_spec());
+        assert_eq!(refusal_code(&other), Some(tonic::Code::Unauthenticated));
     }
 }

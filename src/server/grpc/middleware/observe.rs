@@ -91,10 +91,10 @@ impl RpcMetrics {
         if self.methods.contains(name) { name.to_owned() } else { "other".to_owned() }
     }
 
-    fn record_call(&self, method: String, code: Code, took: Duration) {
+    fn record_call(&self, method: String, code: Code, duration: Duration) {
         let labels = CallLabels { method: method.clone(), code: code_name(code) };
         self.calls.get_or_create(&labels).inc();
-        self.durations.get_or_create(&MethodLabels { method }).observe(took.as_secs_f64());
+        self.durations.get_or_create(&MethodLabels { method }).observe(duration.as_secs_f64());
     }
 }
 
@@ -169,7 +169,7 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let began = Instant::now();
+        let start_time = Instant::now();
         let metrics = self.observe.metrics.clone();
         let method = metrics.method(request.uri().path());
         let id = request_id(&request);
@@ -181,7 +181,7 @@ where
             Some(slot)
         } else {
             metrics.shed.inc();
-            metrics.record_call(method, Code::ResourceExhausted, began.elapsed());
+            metrics.record_call(method, Code::ResourceExhausted, start_time.elapsed());
             let response = with_id(status::overloaded().into_http(), id);
             return Box::pin(std::future::ready(Ok(response)));
         };
@@ -215,10 +215,10 @@ where
 
             tracing::debug!(
                 outcome = code_name(code),
-                took_us = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
+                took_us = u64::try_from(start_time.elapsed().as_micros()).unwrap_or(u64::MAX),
                 "call done"
             );
-            metrics.record_call(method, code, began.elapsed());
+            metrics.record_call(method, code, start_time.elapsed());
 
             Ok(with_id(response, id))
         };
@@ -239,6 +239,7 @@ fn track_body_arrival(request: Request<Body>) -> (Request<Body>, oneshot::Receiv
     let (waiting, arrived) = oneshot::channel();
     let request = request.map(|body| {
         Body::new(body.map_frame(move |frame| {
+            // The closure owns the sender, so the channel closes when the body is dropped.
             let _until_it_is_read = &waiting;
             frame
         }))
@@ -266,21 +267,25 @@ impl Drop for InFlight {
 /// Returns the client's request id if it is short and contains only safe characters, and otherwise
 /// generates one.
 fn request_id(request: &Request<Body>) -> HeaderValue {
-    let is_plain = |value: &&HeaderValue| {
-        (1..=64).contains(&value.len())
-            && value.as_bytes().iter().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(b))
-    };
-
-    match request.headers().get(REQUEST_ID).filter(is_plain) {
-        Some(value) => value.clone(),
-        None => HeaderValue::from_str(&holdfast_core::runtime::random_uuid().to_string())
-            .unwrap_or(HeaderValue::from_static("none")),
+    if let Some(id) = request.headers().get(REQUEST_ID)
+        && is_plain_id(id)
+    {
+        return id.clone();
     }
+
+    HeaderValue::from_str(&holdfast_core::runtime::random_uuid().to_string())
+        .unwrap_or(HeaderValue::from_static("none"))
+}
+
+/// Returns true if a client's request id is short and contains only safe characters.
+fn is_plain_id(id: &HeaderValue) -> bool {
+    (1..=64).contains(&id.len())
+        && id.as_bytes().iter().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(b))
 }
 
 fn with_id(mut response: Response<Body>, mut id: HeaderValue) -> Response<Body> {
-    // Mark the id as sensitive to keep it out of the HPACK table. It never repeats, so it would
-    // only evict headers that do.
+    // Mark the id as sensitive to keep it out of the HPACK table. An id never repeats, so it would
+    // only evict headers that do repeat.
     id.set_sensitive(true);
     response.headers_mut().insert(REQUEST_ID, id);
     response

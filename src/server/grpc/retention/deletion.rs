@@ -12,7 +12,7 @@ use crate::grpc::decode;
 use crate::grpc::page::Page;
 
 impl Api {
-    pub(in crate::grpc) async fn deletions(
+    pub(in crate::grpc) async fn list_deletions(
         &self,
         permit: Permit,
         page: Page<DeviceId>,

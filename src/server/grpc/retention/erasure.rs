@@ -8,13 +8,13 @@ use holdfast_state::{DataSubject, EraseUser, ErasureStage};
 
 use crate::grpc::api::{Api, handlers};
 use crate::grpc::authorizer::parser;
-use crate::grpc::controls::change::change_id;
+use crate::grpc::controls::change::decode_change_id;
 use crate::grpc::{decode, encode};
 
 handlers! {
     EraseUser(EraseUserRequest) => request_erasure;
     PreviewErasure(PreviewErasureRequest) => preview_erasure;
-    ListErasures(ListErasuresRequest) => erasures;
+    ListErasures(ListErasuresRequest) => list_erasures;
 }
 
 impl Api {
@@ -34,16 +34,19 @@ impl Api {
         change: u64,
     ) -> Result<v1::PreviewErasureResponse, ServiceError> {
         let preview = self.context.preview_erasure(&permit, change).await?;
-        let counts = preview.into_iter().map(|(action, count)| v1::ErasureCount {
-            action: action.to_string(),
-            callers: count.callers,
-            subjects: count.subjects,
-            kept: count.kept,
-        });
-        Ok(v1::PreviewErasureResponse { counts: counts.collect() })
+        let counts = preview
+            .into_iter()
+            .map(|(action, count)| v1::ErasureCount {
+                action: action.to_string(),
+                callers: count.callers,
+                subjects: count.subjects,
+                kept: count.kept,
+            })
+            .collect();
+        Ok(v1::PreviewErasureResponse { counts })
     }
 
-    async fn erasures(
+    async fn list_erasures(
         &self,
         permit: Permit,
         (): (),
@@ -56,10 +59,12 @@ impl Api {
 parser!(v1::EraseUserRequest, (RequestId, EraseUser), |request| {
     let id = decode::request_id(&request.request_id)?;
     let user = decode::named_user(decode::required("user", request.user)?)?;
-    let logins = request.logins.iter().map(|login| login.parse()).collect::<Result<_, _>>();
-    let logins = logins.map_err(|_: FieldError| {
-        FieldError::new("logins", "must be operator/NAME or oidc/ISSUER#SUBJECT")
-    })?;
+    let logins =
+        request.logins.iter().map(|login| login.parse()).collect::<Result<_, _>>().map_err(
+            |_: FieldError| {
+                FieldError::new("logins", "must be operator/NAME or oidc/ISSUER#SUBJECT")
+            },
+        )?;
     let reason = decode::required_reason(request.reason)?;
 
     let erase = EraseUser { person: DataSubject { user, logins }, reason };
@@ -67,7 +72,7 @@ parser!(v1::EraseUserRequest, (RequestId, EraseUser), |request| {
     Ok((id, erase))
 });
 
-parser!(v1::PreviewErasureRequest, u64, |request| Ok(change_id(request.change_id)?));
+parser!(v1::PreviewErasureRequest, u64, |request| Ok(decode_change_id(request.change_id)?));
 
 parser!(v1::ListErasuresRequest, (), |_request| Ok(()));
 
@@ -75,10 +80,12 @@ fn encode_erasure(status: &ErasureStatus) -> v1::Erasure {
     let erasure = &status.erasure;
     let stage = match erasure.stage {
         ErasureStage::Finished => v1::ErasureStage::Finished,
-        _ if status.is_queued => v1::ErasureStage::Queued,
-        _ if !status.is_running => v1::ErasureStage::AwaitingDelivery,
-        ErasureStage::Devices => v1::ErasureStage::Devices,
-        ErasureStage::AuditLog => v1::ErasureStage::AuditLog,
+        ErasureStage::Devices | ErasureStage::AuditLog if status.is_queued => {
+            v1::ErasureStage::Queued
+        }
+        ErasureStage::Devices if status.is_running => v1::ErasureStage::Devices,
+        ErasureStage::AuditLog if status.is_running => v1::ErasureStage::AuditLog,
+        ErasureStage::Devices | ErasureStage::AuditLog => v1::ErasureStage::AwaitingDelivery,
     };
 
     v1::Erasure {

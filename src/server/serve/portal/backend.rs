@@ -86,12 +86,16 @@ impl Backend for LocalBackend {
     }
 
     fn authorize(&self, caller: &Caller, operation: Operation) -> Result<()> {
-        self.convert(self.context.permit(caller, operation, None, None, true).map(drop))
+        let allow_stale = true;
+        self.convert(self.context.permit(caller, operation, None, None, allow_stale))?;
+        Ok(())
     }
 
     fn scope(&self, caller: &Caller, operation: Operation) -> Result<DeviceScope> {
-        let permit = self.context.permit(caller, operation, None, None, true);
-        self.convert(permit.and_then(|permit| self.context.scope(&permit)))
+        let allow_stale = true;
+        let permit =
+            self.convert(self.context.permit(caller, operation, None, None, allow_stale))?;
+        self.convert(self.context.scope(&permit))
     }
 
     fn approvals_from(&self, first: ApprovalId) -> String {
@@ -115,14 +119,14 @@ impl Backend for LocalBackend {
     }
 
     async fn check_can_disclose(&self) -> Result<()> {
-        // Users' devices are looked up in the report table.
+        // The report table must be ready too, because users' devices are looked up in it.
         self.convert(self.reports.check_ready())?;
         self.convert(self.context.check_can_disclose(&self.sealing).await)
     }
 
     fn identify(&self, peer: &PeerCertificates) -> Result<Arc<Caller>> {
-        let caller = identify_cached(peer, &self.authorities, self.cluster(), self.now());
-        self.convert(caller.map_err(ServiceError::from))
+        identify_cached(peer, &self.authorities, self.cluster(), self.now())
+            .map_err(|error| self.bearer.status(&ServiceError::from(error)))
     }
 
     async fn authenticate_headers(
@@ -252,8 +256,9 @@ impl Backend for LocalBackend {
 
     async fn mail_addresses(&self, people: &[Actor]) -> Result<Vec<Vec<String>>> {
         let settings = self.convert(self.context.settings_of(SettingGroup::Mail))?;
-        let book = AddressBook::read(&settings, Some(self.directory.clone()));
-        let book = self.convert(book.map_err(|error| crate::config::field_error(error).into()))?;
+        let book = AddressBook::read(&settings, Some(self.directory.clone())).map_err(|error| {
+            self.bearer.status(&ServiceError::from(crate::config::field_error(error)))
+        })?;
 
         let addresses = self.convert(book.of_staff(&self.context, people).await)?;
         Ok(addresses
