@@ -107,13 +107,14 @@ async fn execute(context: &Context, command: AuditCommand) -> CommandResult {
     if let AuditCommand::Verify(args) = &command
         && let Some(path) = &args.file
     {
-        return evidence::verify(context, path, args, known(args)?);
+        return evidence::verify(context, path, args, parse_known_option(args)?);
     }
 
     let client = context.connection.client()?;
     match command {
         AuditCommand::List(args) => {
-            context.printer.print(&list(context, &client, args).await?)?;
+            let view = list(context, &client, args).await?;
+            context.printer.print(&view)?;
         }
         AuditCommand::Head { stale } => {
             let answer = client.audit_head(stale).await?;
@@ -126,11 +127,12 @@ async fn execute(context: &Context, command: AuditCommand) -> CommandResult {
             })?;
         }
         AuditCommand::Verify(args) => {
-            context.printer.print(&verify(&client, known(&args)?).await?)?;
+            let view = verify(&client, parse_known_option(&args)?).await?;
+            context.printer.print(&view)?;
         }
         AuditCommand::Export(args) => return export::export(context, &client, &args).await,
         AuditCommand::Checkpoint { out, stale } => {
-            return evidence::checkpoint(context, &client, &out, stale).await;
+            return evidence::save_checkpoint(context, &client, &out, stale).await;
         }
     }
 
@@ -168,34 +170,40 @@ async fn list(context: &Context, client: &Client, args: ListArgs) -> Result<Reco
 
     if let Some(wanted) = host_name {
         let is_named = |record: &RecordView| host_name_matches(&record.host_name, &wanted);
-        let named = records.iter().filter(|record| is_named(record));
-        let devices: BTreeSet<String> = named.map(|record| record.device_id.clone()).collect();
+        let devices: BTreeSet<String> = records
+            .iter()
+            .filter(|record| is_named(record))
+            .map(|record| record.device_id.clone())
+            .collect();
 
-        // A record has no host name before the device's first report, or after an erasure.
+        // A record has no host name if it precedes the device's first report, or after an erasure.
+        // Keep it if another record shows that its device had the wanted name.
         records.retain(|record| {
-            is_named(record) || record.host_name.is_empty() && devices.contains(&record.device_id)
+            is_named(record) || (record.host_name.is_empty() && devices.contains(&record.device_id))
         });
     }
 
-    let identities = records.iter().flat_map(|record| wording::identities(&record.parsed));
+    let identities =
+        records.iter().flat_map(|record| wording::identities(&record.parsed)).collect();
+    let wording = context.wording(client, identities).await;
     Ok(RecordsView {
-        wording: context.wording(client, identities.collect()).await,
+        wording,
         records,
         archived_sequence: listing.archived().map_or(0, |last| last.sequence),
     })
 }
 
-fn known(args: &VerifyArgs) -> Result<Option<AuditPosition>, CliError> {
+fn parse_known_option(args: &VerifyArgs) -> Result<Option<AuditPosition>, CliError> {
     args.known.as_deref().map(parse_known).transpose()
 }
 
 fn parse_known(text: &str) -> Result<AuditPosition, CliError> {
-    let invalid = || CliError::usage("--known must be NUMBER:HASH with 64 hexadecimal digits");
-    let (number, hex_hash) = text.split_once(':').ok_or_else(invalid)?;
+    let usage_error = || CliError::usage("--known must be NUMBER:HASH with 64 hexadecimal digits");
+    let (number, hex_hash) = text.split_once(':').ok_or_else(usage_error)?;
 
     let mut hash = [0; 32];
-    hex::decode_to_slice(hex_hash, &mut hash).map_err(|_| invalid())?;
-    let sequence = number.parse().map_err(|_| invalid())?;
+    hex::decode_to_slice(hex_hash, &mut hash).map_err(|_| usage_error())?;
+    let sequence = number.parse().map_err(|_| usage_error())?;
 
     Ok(AuditPosition { sequence, hash })
 }
@@ -207,7 +215,10 @@ pub(crate) async fn verify(
     known: Option<AuditPosition>,
 ) -> Result<VerifiedView, CliError> {
     let mut listing = client.audit_records(&AuditFilter::default());
-    let mut next = listing.next().await?;
+
+    // Read the first page before creating the verifier, because that page tells after which
+    // archived record the chain starts.
+    let mut next_page = listing.next().await?;
     let mut chain = listing.verifier()?;
     let start = chain.head();
 
@@ -218,17 +229,9 @@ pub(crate) async fn verify(
         return Err(CliError::new(Exit::NotFound, message));
     }
 
-    let check_known = |at: AuditPosition| match known {
-        Some(AuditPosition { sequence, hash }) if sequence == at.sequence && hash != at.hash => {
-            Err(CliError::failed(format!(
-                "record {sequence} does not have the hash given with --known"
-            )))
-        }
-        Some(_) | None => Ok(()),
-    };
-    check_known(start)?;
+    check_known(known, start)?;
 
-    while let Some(page) = next {
+    while let Some(page) = next_page {
         if listing.archived().is_some_and(|last| last.sequence > chain.head().sequence) {
             let message = "records were archived during the verification: run it again";
             return Err(CliError::new(Exit::Conflict, message));
@@ -236,10 +239,10 @@ pub(crate) async fn verify(
 
         for record in &page {
             chain.verify_next(record)?;
-            check_known(chain.head())?;
+            check_known(known, chain.head())?;
         }
 
-        next = listing.next().await?;
+        next_page = listing.next().await?;
     }
 
     let head = listing.head().cloned().unwrap_or_default();
@@ -264,6 +267,18 @@ pub(crate) async fn verify(
     })
 }
 
+/// Fails if `position` is that of the `known` record, but has another hash.
+fn check_known(known: Option<AuditPosition>, position: AuditPosition) -> Result<(), CliError> {
+    if let Some(AuditPosition { sequence, hash }) = known
+        && sequence == position.sequence
+        && hash != position.hash
+    {
+        let message = format!("record {sequence} does not have the hash given with --known");
+        return Err(CliError::failed(message));
+    }
+    Ok(())
+}
+
 /// Extends the verified chain to the records of erasures that ran while it was being read, and
 /// returns its end.
 async fn verify_later_erasures(
@@ -274,7 +289,9 @@ async fn verify_later_erasures(
         let first = chain.head().sequence.saturating_add(1);
         let mut listing = client.audit_records(&AuditFilter { first, last, ..Default::default() });
         while let Some(page) = listing.next().await? {
-            page.iter().try_for_each(|record| chain.verify_next(record))?;
+            for record in &page {
+                chain.verify_next(record)?;
+            }
         }
 
         if chain.head().sequence < last {
@@ -320,17 +337,20 @@ pub struct VerifiedView {
 
 impl Show for VerifiedView {
     fn text_output(&self) -> TextOutput {
-        let output = TextOutput::new()
-            .line(format!("audit log verified: {} records, head {}", self.records, self.head_hash))
-            .lines(archived_notice(self.archived_sequence).map(|notice| {
-                let Self { archived_sequence: number, archived_hash: hash, .. } = self;
-                format!("{notice}; verify the newest archive with --known {number}:{hash}")
-            }));
+        let mut output = TextOutput::new()
+            .line(format!("audit log verified: {} records, head {}", self.records, self.head_hash));
 
-        match self.erased {
-            0 => output,
-            erased => output.line(format!("{erased} records are erased, as erasure records list")),
+        if let Some(notice) = archived_notice(self.archived_sequence) {
+            let Self { archived_sequence: number, archived_hash: hash, .. } = self;
+            output = output
+                .line(format!("{notice}; verify the newest archive with --known {number}:{hash}"));
         }
+        if self.erased > 0 {
+            output =
+                output.line(format!("{} records are erased, as erasure records list", self.erased));
+        }
+
+        output
     }
 }
 
@@ -418,11 +438,15 @@ impl TryFrom<v1::AuditRecord> for RecordView {
 }
 
 /// Returns the last text column of the listing: the device, and the description of the record.
-fn about(wording: &Wording, record: &AuditRecord) -> String {
-    let device = match record.device {
-        _ if !record.host_name.is_empty() => format!("device {}", record.host_name),
-        Some(id) if record.protector.is_none() => format!("device {id}"),
-        _ => String::new(),
+fn format_about_column(wording: &Wording, record: &AuditRecord) -> String {
+    let device = if !record.host_name.is_empty() {
+        format!("device {}", record.host_name)
+    } else if let Some(id) = record.device
+        && record.protector.is_none()
+    {
+        format!("device {id}")
+    } else {
+        String::new()
     };
 
     let times = if record.count > 1 { format!("{} times", record.count) } else { String::new() };
@@ -448,7 +472,7 @@ impl Show for RecordsView {
                 self.wording.caller(&record.parsed),
                 record.action.clone(),
                 record.outcome.clone(),
-                dash(&about(&self.wording, &record.parsed)),
+                dash(&format_about_column(&self.wording, &record.parsed)),
                 record.hash.get(..12).unwrap_or_default().to_owned(),
             ]
         });

@@ -146,27 +146,25 @@ impl std::str::FromStr for NodeArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || {
-            "must be ID=HOST or ID=CLIENT_HOST:PORT,PEER_HOST:PORT, where ID is the node_id in \
-             that server's configuration"
-                .to_owned()
-        };
+        const EXPECTED: &str = "must be ID=HOST or ID=CLIENT_HOST:PORT,PEER_HOST:PORT, where ID is \
+                                        the node_id in that server's configuration";
+        let syntax_error = || EXPECTED.to_owned();
 
-        let (id, addresses) = text.split_once('=').ok_or_else(invalid)?;
-        let node_id: u64 = id.parse().ok().filter(|id| *id > 0).ok_or_else(invalid)?;
+        let (id, addresses) = text.split_once('=').ok_or_else(syntax_error)?;
+        let node_id: u64 = id.parse().ok().filter(|id| *id > 0).ok_or_else(syntax_error)?;
         let (client, peer) = match addresses.split_once(',') {
             Some((client, peer)) => (client.to_owned(), peer.to_owned()),
             None => {
-                let host = parse_host(addresses).map_err(|_| invalid())?;
+                let host = parse_host(addresses).map_err(|_| syntax_error())?;
                 (host_and_port(&host, 7401), host_and_port(&host, 7402))
             }
         };
 
-        let address = |text: String| text.parse::<Address>().map_err(|_| invalid());
+        let parse_address = |text: String| text.parse::<Address>().map_err(|_| syntax_error());
         Ok(Self(v1::NodeSpec {
             node_id,
-            client_address: address(client)?.to_string(),
-            peer_address: address(peer)?.to_string(),
+            client_address: parse_address(client)?.to_string(),
+            peer_address: parse_address(peer)?.to_string(),
         }))
     }
 }
@@ -200,7 +198,8 @@ async fn execute(context: &Context, command: ClusterCommand) -> CommandResult {
             return Ok(Exit::Ok);
         }
         ClusterCommand::Replace { old, node: NodeArg(node) } => {
-            return replace::run(context, client, old.id(client).await?.get(), node).await;
+            let old_id = old.id(client).await?.get();
+            return replace::run(context, client, old_id, node).await;
         }
         ClusterCommand::AddNode { node: NodeArg(node) } => Change::Add(node),
         ClusterCommand::Promote { node } => Change::Promote(node.id(client).await?.get()),
@@ -212,7 +211,8 @@ async fn execute(context: &Context, command: ClusterCommand) -> CommandResult {
     };
 
     let removes_server = matches!(change, Change::Remove(_));
-    context.printer.print(&change.apply(context.printer, client).await?)?;
+    let view = change.apply(context.printer, client).await?;
+    context.printer.print(&view)?;
     if removes_server {
         crate::warn_of_stranded_machines(context.printer, client).await;
     }
@@ -224,12 +224,14 @@ async fn init(context: &Context, client: &Client, args: InitArgs) -> CommandResu
     let signer = args.pki()?.signer(SystemClock.now())?;
     let nodes: Vec<_> = args.nodes.into_iter().map(|NodeArg(node)| node).collect();
 
-    let initialise = || client.init_cluster(nodes.clone(), &args.admin, &signer);
-    let created = retry_while_servers_start(context.printer, initialise).await?;
+    let cluster = retry_while_servers_start(context.printer, || {
+        client.init_cluster(nodes.clone(), &args.admin, &signer)
+    })
+    .await?;
 
     context.printer.print(&InitView {
-        cluster_id: created.cluster_id,
-        epoch: created.epoch,
+        cluster_id: cluster.cluster_id,
+        epoch: cluster.epoch,
         first_administrator: args.admin.to_string(),
     })?;
     note_caller(context, &args.admin);
@@ -239,11 +241,11 @@ async fn init(context: &Context, client: &Client, args: InitArgs) -> CommandResu
 }
 
 /// Waits until all servers are unsealed. The other servers load their root key shortly after the
-/// first, and `cluster status` would report that delay as a fault. Returns at once if the caller
-/// may not read the status.
+/// first server, and without this wait `cluster status` would report them as faulty. Returns at
+/// once if the caller may not read the status.
 async fn wait_until_unsealed(client: &Client) {
     loop {
-        match client.status(true).await {
+        match client.status_of_all_members().await {
             Ok(status) if status.members.iter().all(|member| member.unsealed) => return,
             Err(error) if error.kind() == ErrorKind::Denied => return,
             Ok(_) | Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,

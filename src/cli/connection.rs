@@ -107,16 +107,17 @@ impl ConnectionArgs {
         }
     }
 
-    /// Returns the expiry of the client certificate, if it is a user's. A file that cannot be read
-    /// is reported when the client is created.
+    /// Returns the expiry of the client certificate, if it is a user's. Returns `None` for a file
+    /// that cannot be read; creating the client reports that error.
     fn expiry(&self) -> Option<Expiry> {
         let chain = read_pem_chain(self.cert.as_deref()?).ok()?;
         let leaf = Leaf::read(chain.first()?).ok()?;
-        operator_of(&leaf).map(|_| Expiry::of_leaf(leaf.not_before, leaf.not_after))
+        operator_of(&leaf)?;
+        Some(Expiry::of_leaf(leaf.not_before, leaf.not_after))
     }
 
-    /// Fails if the user's certificate has expired. A server's TLS alert would not distinguish that
-    /// from a wrong clock on the server.
+    /// Fails if the user's certificate has expired. This is checked locally, because a server's TLS
+    /// alert would not distinguish an expired certificate from a wrong clock on the server.
     fn refuse_expired(&self) -> Result<(), CliError> {
         let now = SystemClock.now();
         let Some(expiry) = self.expiry().filter(|expiry| expiry.not_after < now) else {

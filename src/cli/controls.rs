@@ -87,30 +87,34 @@ async fn run_key(context: &Context, command: KeyApprovalCommand) -> CommandResul
     match command {
         KeyApprovalCommand::Request(args) => {
             let request = args.request()?;
-            let created = client.request_approval(&request).await?;
+            let response = client.request_approval(&request).await?;
             context.printer.print(&RequestedView {
-                approval_id: created.approval_id,
+                approval_id: response.approval_id,
                 key_id: request.protector.to_string(),
-                expires_at_ms: created.expires_at_ms,
+                expires_at_ms: response.expires_at_ms,
             })?;
         }
         KeyApprovalCommand::Approve { number, reason } => {
-            let expires_at_ms = client.decide_approval(number, true, &reason).await?;
-            let approval_id = number.get();
             let approved = true;
+            let expires_at_ms = client.decide_approval(number, approved, &reason).await?;
+            let approval_id = number.get();
             context.printer.print(&DecidedView { approval_id, approved, expires_at_ms })?;
         }
         KeyApprovalCommand::Deny { number, reason } => {
-            client.decide_approval(number, false, &reason).await?;
-            let approval_id = number.get();
             let approved = false;
+            client.decide_approval(number, approved, &reason).await?;
+            let approval_id = number.get();
             context.printer.print(&DecidedView { approval_id, approved, expires_at_ms: 0 })?;
         }
         KeyApprovalCommand::List { all } => {
             let now = SystemClock.now().as_millis();
-            let views = client.approvals().await?.into_iter();
-            let views = views.map(|approval| ApprovalView::new(approval, now));
-            let mut approvals: Vec<_> = views.filter(|approval| all || approval.open()).collect();
+            let mut approvals: Vec<_> = client
+                .approvals()
+                .await?
+                .into_iter()
+                .map(|approval| ApprovalView::new(approval, now))
+                .filter(|approval| all || approval.open())
+                .collect();
 
             context
                 .add_names(&client, approvals.iter_mut().map(|approval| &mut approval.decided_by))

@@ -166,8 +166,9 @@ async fn execute(context: &Context, command: DeviceCommand) -> CommandResult {
                 .device
                 .ok_or_else(|| CliError::failed("the server's answer holds no device"))?;
 
-            let marks = [&mut device.retired, &mut device.lost, &mut device.hold].into_iter();
-            context.add_names(&client, marks.flatten().map(|mark| &mut mark.by)).await;
+            let marks = [&mut device.retired, &mut device.lost, &mut device.hold];
+            let authors = marks.into_iter().flatten().map(|mark| &mut mark.by);
+            context.add_names(&client, authors).await;
 
             context.printer.print(&DeviceAnswerView {
                 deletion: answer.deletion.map(Into::into),
@@ -188,10 +189,13 @@ async fn execute(context: &Context, command: DeviceCommand) -> CommandResult {
             let device = device.id(&client).await?;
             let changed = client.order_rotation(device, volume).await?;
 
-            let record = client.device(device, false).await?.device.unwrap_or_default();
-            let order = match record.id_conflict_at_ms {
-                0 => "key rotation",
-                _ => "key rotation after the end of the id conflict",
+            let stale = false;
+            let record = client.device(device, stale).await?.device.unwrap_or_default();
+            let has_id_conflict = record.id_conflict_at_ms != 0;
+            let order = if has_id_conflict {
+                "key rotation after the end of the id conflict"
+            } else {
+                "key rotation"
             };
             let device_id = device.to_string();
             context.printer.print(&OrderView { order, device_id, changed })?;
@@ -278,17 +282,18 @@ async fn list(
     let mut request =
         v1::ListDevicesRequest { page_size: PAGE_SIZE, page_token, stale, group, state, search };
 
+    let has_limit = limit > 0;
     let mut devices: Vec<DeviceView> = Vec::new();
     loop {
         let page = client.devices_page(request.clone()).await?;
         devices.extend(page.devices.into_iter().map(DeviceView::from));
         request.page_token = page.next_page_token;
-        if request.page_token.is_empty() || (limit > 0 && devices.len() >= limit) {
+        if request.page_token.is_empty() || (has_limit && devices.len() >= limit) {
             break;
         }
     }
 
-    if limit > 0 {
+    if has_limit {
         devices.truncate(limit);
     }
 

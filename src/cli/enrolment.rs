@@ -49,7 +49,7 @@ pub struct CreateArgs {
     #[arg(long, value_name = "N")]
     count: u32,
     /// Lifetime of the token, such as 30m, 24h or 7d (1m to 366d)
-    #[arg(long, default_value = "24h", value_parser = ttl)]
+    #[arg(long, default_value = "24h", value_parser = parse_ttl)]
     ttl: Duration,
     /// Write the set-up file to this new, owner-only file instead of printing it
     #[arg(long, value_name = "FILE")]
@@ -57,19 +57,20 @@ pub struct CreateArgs {
 }
 
 /// Parses a duration: a number followed by `s`, `m`, `h` or `d`.
-pub fn ttl(text: &str) -> Result<Duration, String> {
-    let invalid = || "must be a number and s, m, h or d, such as 24h".to_owned();
-    let (number, unit) = text.split_at_checked(text.len().saturating_sub(1)).ok_or_else(invalid)?;
+pub fn parse_ttl(text: &str) -> Result<Duration, String> {
+    let syntax_error = || "must be a number and s, m, h or d, such as 24h".to_owned();
+    let (number, unit) =
+        text.split_at_checked(text.len().saturating_sub(1)).ok_or_else(syntax_error)?;
     let seconds = match unit {
         "s" => 1,
         "m" => 60,
         "h" => 3600,
         "d" => 86_400,
-        _ => return Err(invalid()),
+        _ => return Err(syntax_error()),
     };
 
-    let number: u64 = number.parse().map_err(|_| invalid())?;
-    number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(invalid)
+    let number: u64 = number.parse().map_err(|_| syntax_error())?;
+    number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(syntax_error)
 }
 
 /// Runs a subcommand of `holdfast token`.
@@ -108,13 +109,18 @@ async fn execute(context: &Context, command: TokenCommand) -> CommandResult {
                 pending: expires_at_ms.is_err(),
             })?;
 
-            // Only this process has the token, so a pending change is reported after the output.
+            // A token that awaits approval yields an error. Return that error only after the
+            // output, because only this process has the token.
             expires_at_ms?;
         }
         TokenCommand::List => {
             let now = SystemClock.now().as_millis();
-            let tokens = client.tokens().await?.into_iter();
-            let mut tokens: Vec<_> = tokens.map(|token| TokenView::new(token, now)).collect();
+            let mut tokens: Vec<_> = client
+                .tokens()
+                .await?
+                .into_iter()
+                .map(|token| TokenView::new(token, now))
+                .collect();
 
             context.add_names(&client, tokens.iter_mut().map(|token| &mut token.issued_by)).await;
             context.printer.print(&TokensView { tokens })?;
@@ -150,8 +156,8 @@ impl Show for NewTokenView {
         let Some(file) = &self.file else {
             // The output is a valid set-up file, so that it can be redirected or pasted.
             let comment = format!("# Token {} for {}, until {until}", self.token_id, self.binding);
-            let lines = self.setup_file.iter().flat_map(|text| text.lines());
-            return lines.fold(TextOutput::new().line(comment), TextOutput::line);
+            let lines = self.setup_file.as_deref().unwrap_or_default().lines().map(str::to_owned);
+            return TextOutput::new().line(comment).lines(lines);
         };
 
         TextOutput::new()
@@ -184,11 +190,14 @@ struct TokenView {
 
 impl TokenView {
     fn new(token: v1::EnrolmentToken, now_ms: u64) -> Self {
-        let state = match &token {
-            token if token.revoked => "revoked",
-            token if token.used >= token.count => "used",
-            token if token.expires_at_ms < now_ms => "expired",
-            _ => "valid",
+        let state = if token.revoked {
+            "revoked"
+        } else if token.used >= token.count {
+            "used"
+        } else if token.expires_at_ms < now_ms {
+            "expired"
+        } else {
+            "valid"
         };
 
         Self {
@@ -227,12 +236,12 @@ mod tests {
 
     #[test]
     fn duration_is_a_number_and_a_unit() {
-        assert_eq!(ttl("24h"), Ok(Duration::from_secs(86_400)));
-        assert_eq!(ttl("7d"), Ok(Duration::from_secs(7 * 86_400)));
-        assert_eq!(ttl("90s"), Ok(Duration::from_secs(90)));
+        assert_eq!(parse_ttl("24h"), Ok(Duration::from_secs(86_400)));
+        assert_eq!(parse_ttl("7d"), Ok(Duration::from_secs(7 * 86_400)));
+        assert_eq!(parse_ttl("90s"), Ok(Duration::from_secs(90)));
 
         for bad in ["", "h", "24", "-1h", "1.5h", "1w", "1é", "99999999999999999999d"] {
-            assert!(ttl(bad).is_err(), "{bad}");
+            assert!(parse_ttl(bad).is_err(), "{bad}");
         }
     }
 }

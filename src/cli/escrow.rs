@@ -128,36 +128,41 @@ pub(crate) async fn run(context: &Context, client: &Client, args: EscrowArgs) ->
         .map_err(|error| CliError::usage(format!("{error}; nothing was sent")))?;
     let package = args.package_file.as_deref().map(read_secret_file).transpose()?;
 
-    let users = args.users.iter().map(|user| user.parse());
+    let host_name = Text::host_name("host_name", args.host_name)?;
+    let users = args.users.iter().map(|user| user.parse()).collect::<Result<_, _>>()?;
     let escrow = NewEscrow {
         device: args.device,
         volume: args.volume,
         volume_kind: args.volume_kind.into(),
         protector: args.protector,
         expected_version: KeyVersion::new(args.expected_version),
-        host_name: Text::host_name("host_name", args.host_name)?,
-        users: users.collect::<Result<_, _>>()?,
+        host_name,
+        users,
     };
 
-    // Create the file before the call, so that the receipt can be saved.
+    // Create the file before the call, so that an unusable path is detected before the key is
+    // escrowed.
     let receipt_out = args.receipt_out.as_deref().map(OutFile::create).transpose()?;
-    let sent = client.escrow(&escrow, &key, package.as_deref().map(Vec::as_slice)).await;
-    let receipt = sent.map_err(|error| with_recovery_hint(error, &escrow))?;
+    let receipt = client
+        .escrow(&escrow, &key, package.as_deref().map(Vec::as_slice))
+        .await
+        .map_err(|error| with_recovery_hint(error, &escrow))?;
 
     // The receipt is printed even if it cannot be saved.
-    let saved = match receipt_out {
+    let save_result = match receipt_out {
         Some(file) => save_receipt(&receipt, file),
         None => Ok(()),
     };
     context.printer.print(&ReceiptView::from(&receipt))?;
-    saved?;
+    save_result?;
 
     Ok(Exit::Ok)
 }
 
 fn save_receipt(receipt: &Receipt, file: OutFile) -> Result<(), CliError> {
-    let text = receipt.to_file();
-    let text = text.map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
+    let text = receipt
+        .to_file()
+        .map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
     file.write(text.as_bytes()).map_err(|mut error| {
         error.add_advice(
             "the key is escrowed and its receipt verified, but the receipt is not kept".into(),
@@ -166,23 +171,24 @@ fn save_receipt(receipt: &Receipt, file: OutFile) -> Result<(), CliError> {
     })
 }
 
-/// Adds advice on how to proceed to the error of a failed escrow. A retry encrypts the key again,
-/// and a different ciphertext is a different request, so the user must check the stored state
-/// first.
+/// Adds advice on how to proceed to the error of a failed escrow. If the outcome is unknown, the
+/// user must check the stored state before a retry: a retry encrypts the key again, and the servers
+/// treat the different ciphertext as a new request.
 fn with_recovery_hint(error: ClientError, escrow: &NewEscrow) -> CliError {
-    let unknown = matches!(error, ClientError::Unreachable { outcome_unknown: true, .. });
-    let stale = error.has_reason(ErrorReason::StaleVersion);
+    let is_outcome_unknown =
+        matches!(error, ClientError::Unreachable { outcome_unknown: true, .. });
+    let is_stale = error.has_reason(ErrorReason::StaleVersion);
     let mut error = CliError::from(error);
 
     let id = escrow.protector;
     let next = escrow.expected_version.get().saturating_add(1);
-    if unknown {
+    if is_outcome_unknown {
         error.add_advice(format!(
             "there is no receipt, so don't rely on this key: `holdfast key find {id}` (help desk) \
              shows whether version {next} was stored; if it was, escrow again with a new \
              --protector and --expected-version {next}, if not, repeat this"
         ));
-    } else if stale {
+    } else if is_stale {
         error.add_advice("give the volume's newest version as --expected-version".to_owned());
     }
 
@@ -212,15 +218,14 @@ fn read_key(path: Option<&Path>) -> Result<Zeroizing<String>, CliError> {
 }
 
 fn read_secret_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
-    let bytes = std::fs::read(path);
-    bytes
+    std::fs::read(path)
         .map(Zeroizing::new)
         .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
 }
 
-/// Returns a warning if a secret file is accessible to users other than its owner. This is not an
-/// error, because an exposed key needs escrow all the more. If the metadata is unreadable, so is
-/// the file, and the read reports that.
+/// Returns a warning if a secret file is accessible to users other than its owner. This is only a
+/// warning, because an exposed key needs to be escrowed all the more. Returns `None` if the
+/// metadata cannot be read; reading the file then reports the error.
 fn permission_warning(path: &Path) -> Option<String> {
     let metadata = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file)?;
     let mode = metadata.permissions().mode() & 0o7777;

@@ -29,8 +29,10 @@ pub(crate) struct NamedView {
 
 impl Show for NamedView {
     fn text_output(&self) -> TextOutput {
-        let notes = self.unknown.iter().map(|unknown| format!("BUT {}", unknown.note));
-        notes.fold(self.changed.text_output(), TextOutput::line)
+        self.unknown
+            .iter()
+            .map(|unknown| format!("BUT {}", unknown.note))
+            .fold(self.changed.text_output(), TextOutput::line)
     }
 }
 
@@ -50,8 +52,8 @@ pub(crate) fn print(
 }
 
 /// Returns a warning if the cluster does not know the subject of a denial; otherwise an empty list.
-/// The cluster has no list of access token users or of individual certificates, so those are never
-/// reported.
+/// The cluster has no list of access token users or of individual certificates, so it cannot check
+/// these two kinds of subject, and they never cause a warning.
 pub(crate) async fn unknown_subject(
     client: &Client,
     subject: &DenialSubject,
@@ -59,16 +61,17 @@ pub(crate) async fn unknown_subject(
     let DenialSubject::Identity(actor) = subject else { return Ok(Vec::new()) };
 
     let note = match actor {
-        Actor::Operator(name) => unknown_operator(&client.grants().await?, name.as_str()),
+        Actor::Operator(name) => warn_if_operator_unknown(&client.grants().await?, name.as_str()),
         Actor::Agent(device) if !knows_device(client, *device).await? => {
             Some("no device with this id has returned since the restore: check the id".to_owned())
         }
         Actor::Node(node) => {
-            let members = client.status(false).await?.members;
-            let has_id = |member: &v1::MemberStatus| {
-                member.node.as_ref().is_some_and(|known| known.node_id == node.get())
-            };
-            (!members.iter().any(has_id)).then(|| "no member has this node id".to_owned())
+            let members = client.status().await?.members;
+            let is_unknown = members
+                .iter()
+                .filter_map(|member| member.node.as_ref())
+                .all(|spec| spec.node_id != node.get());
+            is_unknown.then(|| "no member has this node id".to_owned())
         }
         Actor::Service(_) => {
             let grants = client.grants().await?;
@@ -79,33 +82,36 @@ pub(crate) async fn unknown_subject(
         Actor::Agent(_) | Actor::Oidc(_) => None,
     };
 
+    let Some(note) = note else { return Ok(Vec::new()) };
     let name = subject.to_string();
-    let unknown =
-        note.map(|note| UnknownName { note: format!("{name} is not known here: {note}"), name });
-    Ok(unknown.into_iter().collect())
+    Ok(vec![UnknownName { note: format!("{name} is not known here: {note}"), name }])
 }
 
 /// Returns a warning text if no grant names the operator, or `None` if one does. Names are
 /// case-sensitive.
-fn unknown_operator(grants: &[v1::Grant], name: &str) -> Option<String> {
+fn warn_if_operator_unknown(grants: &[v1::Grant], name: &str) -> Option<String> {
     if grants.iter().any(|grant| grant.grantee == name) {
         return None;
     }
 
-    let similar = grants.iter().find(|grant| grant.grantee.eq_ignore_ascii_case(name));
-    Some(similar.map_or_else(
-        || "no operator of this name has a role; `holdfast user list` lists the roles".to_owned(),
-        |grant| {
-            let other = &grant.grantee;
+    let note = match grants.iter().find(|grant| grant.grantee.eq_ignore_ascii_case(name)) {
+        Some(similar) => {
+            let other = &similar.grantee;
             format!("the operator with a role is operator/{other}, who is NOT denied by this")
-        },
-    ))
+        }
+        None => {
+            "no operator of this name has a role; `holdfast user list` lists the roles".to_owned()
+        }
+    };
+    Some(note)
 }
 
 async fn knows_device(client: &Client, device: DeviceId) -> Result<bool, ClientError> {
-    match client.device(device, false).await {
+    let allow_stale = false;
+    match client.device(device, allow_stale).await {
+        Ok(_) => Ok(true),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        result => result.map(|_| true),
+        Err(error) => Err(error),
     }
 }
 
@@ -116,8 +122,10 @@ mod tests {
     #[test]
     fn note_for_unknown_operator_names_a_match_that_differs_in_case() {
         let grants = [v1::Grant { grantee: "bob".to_owned(), ..Default::default() }];
-        assert_eq!(unknown_operator(&grants, "bob"), None);
-        assert!(unknown_operator(&grants, "Bob").unwrap().contains("operator/bob, who is NOT"));
-        assert!(unknown_operator(&grants, "eve").unwrap().contains("has a role"));
+        assert_eq!(warn_if_operator_unknown(&grants, "bob"), None);
+        assert!(
+            warn_if_operator_unknown(&grants, "Bob").unwrap().contains("operator/bob, who is NOT")
+        );
+        assert!(warn_if_operator_unknown(&grants, "eve").unwrap().contains("has a role"));
     }
 }

@@ -1,4 +1,4 @@
-//! The names that tables show beside identities. JSON has only the identities.
+//! Looks up the names that tables show beside identities. JSON output has only the identities.
 
 use holdfast_client::Client;
 use holdfast_client::console::Format;
@@ -7,8 +7,9 @@ use holdfast_core::wording::{Wording, may_have_name};
 use crate::Context;
 
 impl Context {
-    /// Returns a renderer with the names of these identities. If the names cannot be read, as from
-    /// a server of an earlier release, the command's result is still shown without them.
+    /// Returns a renderer that knows the names of `identities`. If the names cannot be read, for
+    /// example from a server of an earlier release, the renderer has no names, so that the command
+    /// can still show its result.
     pub(crate) async fn wording(&self, client: &Client, identities: Vec<String>) -> Wording {
         if self.printer.format() == Format::Json {
             return Wording::default();
@@ -20,7 +21,8 @@ impl Context {
         })
     }
 
-    /// Puts a name beside each identity in these fields of a result, unless JSON is printed.
+    /// Adds the name to each of `fields` that holds an identity. Does nothing if the output is
+    /// JSON.
     pub(crate) async fn add_names<'a>(
         &self,
         client: &Client,

@@ -16,18 +16,19 @@ pub struct OutFile {
 
 impl OutFile {
     /// Creates a temporary file beside the output path `path`, which must not exist. Call this
-    /// before making any request.
+    /// before making any request, so that an unusable path is detected first.
     pub fn create(path: &Path) -> Result<Self, CliError> {
         refuse_existing(path)?;
-        let file = NamedTempFile::new_in(directory_of(path));
-        let file = file.map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
+        let file = NamedTempFile::new_in(directory_of(path))
+            .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
         Ok(Self { path: path.to_owned(), file })
     }
 
     /// Writes `bytes` to the temporary file, syncs it, and renames it to its final path.
     pub(crate) fn write(mut self, bytes: &[u8]) -> Result<(), CliError> {
-        let written = self.file.write_all(bytes);
-        written.map_err(|error| CliError::failed(format!("{}: {error}", self.path.display())))?;
+        self.file
+            .write_all(bytes)
+            .map_err(|error| CliError::failed(format!("{}: {error}", self.path.display())))?;
         self.finish()
     }
 
@@ -44,11 +45,11 @@ impl OutFile {
     /// Syncs the completed file and renames it to its final path.
     pub fn finish(self) -> Result<(), CliError> {
         let path = self.path;
-        let failed = |error| CliError::failed(format!("{}: {error}", path.display()));
+        let write_error = |error| CliError::failed(format!("{}: {error}", path.display()));
 
-        self.file.as_file().sync_all().map_err(failed)?;
-        self.file.persist_noclobber(&path).map_err(|error| failed(error.error))?;
-        sync_directory(&path).map_err(failed)
+        self.file.as_file().sync_all().map_err(write_error)?;
+        self.file.persist_noclobber(&path).map_err(|error| write_error(error.error))?;
+        sync_directory(&path).map_err(write_error)
     }
 }
 

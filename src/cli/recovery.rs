@@ -83,7 +83,7 @@ pub enum KeyCommand {
     /// Example: `holdfast key replaced 1854c11f-6b44-08b0-91db-121a2fbf9ac0`
     Replaced {
         /// Full key id (32 digits)
-        #[arg(value_parser = key_id)]
+        #[arg(value_parser = parse_key_id)]
         id: ProtectorId,
     },
     /// Import new recovery keys from Active Directory or Entra ID continuously
@@ -130,10 +130,10 @@ pub struct HistoryArgs {
 #[derive(Debug, clap::Args)]
 pub struct KeyRequestArgs {
     /// Full key id (32 digits), as shown by `holdfast key find`
-    #[arg(value_parser = key_id)]
+    #[arg(value_parser = parse_key_id)]
     id: ProtectorId,
     /// Key version, or "imported" (default: the newest, or an earlier import)
-    #[arg(long, default_value = "0", value_parser = version)]
+    #[arg(long, default_value = "0", value_parser = parse_key_version)]
     key_version: KeyVersion,
     /// Reason code, as listed by `holdfast key reasons`
     #[arg(long, default_value = "")]
@@ -164,7 +164,7 @@ impl KeyRequestArgs {
 }
 
 /// Parses a key version as shown in listings: a number, or `imported`.
-fn version(text: &str) -> Result<KeyVersion, String> {
+fn parse_key_version(text: &str) -> Result<KeyVersion, String> {
     match text {
         "imported" => Ok(KeyVersion::IMPORTED),
         number => number
@@ -176,7 +176,7 @@ fn version(text: &str) -> Result<KeyVersion, String> {
 
 /// Parses a full key id. If only the eight digits that a user reads out are given, the error
 /// explains how to find the rest.
-fn key_id(text: &str) -> Result<ProtectorId, String> {
+fn parse_key_id(text: &str) -> Result<ProtectorId, String> {
     guid::<ProtectorId>(text).map_err(|error| match KeyIdPrefix::from_str(text) {
         Ok(prefix) => format!("{error}; `holdfast key find {prefix}` shows the rest of it"),
         Err(_) => error.to_string(),
@@ -201,19 +201,20 @@ pub fn run(context: &Context, command: KeyCommand) -> crate::CommandFuture<'_> {
 }
 
 async fn execute(context: &Context, command: KeyCommand) -> CommandResult {
-    let client = || context.connection.client();
+    let open_client = || context.connection.client();
     match command {
-        KeyCommand::Find(args) => find(context, &client()?, &args).await,
-        KeyCommand::History(args) => history(context, &client()?, &args).await,
-        KeyCommand::Disclose(args) => disclose(context, &client()?, args).await,
-        KeyCommand::Escrow(args) => escrow::run(context, &client()?, args).await,
+        KeyCommand::Find(args) => find(context, &open_client()?, &args).await,
+        KeyCommand::History(args) => print_history(context, &open_client()?, &args).await,
+        KeyCommand::Disclose(args) => disclose(context, &open_client()?, args).await,
+        KeyCommand::Escrow(args) => escrow::run(context, &open_client()?, args).await,
         KeyCommand::Controls(command) => controls::run(context, command).await,
         KeyCommand::MassRecovery(command) => {
-            controls::mass_recovery(context, command).await.map(|()| Exit::Ok)
+            controls::run_mass_recovery(context, command).await?;
+            Ok(Exit::Ok)
         }
         KeyCommand::Import(args) => import::run(context, args).await,
         KeyCommand::Replaced { id } => {
-            let changed = client()?.mark_key_replaced(id).await?;
+            let changed = open_client()?.mark_key_replaced(id).await?;
             let description = format!("key {id} is recorded as replaced");
             context.printer.print(&ChangedView { what: description, changed })?;
             Ok(Exit::Ok)
@@ -221,12 +222,17 @@ async fn execute(context: &Context, command: KeyCommand) -> CommandResult {
         KeyCommand::Sync(args) => sync::run(context, args).await,
         KeyCommand::VerifyReceipt(args) => receipt::run(context, &args),
         KeyCommand::Reasons => {
-            let reasons = client()?.reasons().await?.into_iter().map(|reason| ReasonView {
-                code: reason.code,
-                title: reason.title,
-                text_required: reason.text_required,
-            });
-            context.printer.print(&ReasonsView { reasons: reasons.collect() })?;
+            let reasons = open_client()?
+                .reasons()
+                .await?
+                .into_iter()
+                .map(|reason| ReasonView {
+                    code: reason.code,
+                    title: reason.title,
+                    text_required: reason.text_required,
+                })
+                .collect();
+            context.printer.print(&ReasonsView { reasons })?;
             Ok(Exit::Ok)
         }
     }
@@ -241,7 +247,7 @@ fn nothing_found(query: &KeyQuery) -> CliError {
     if term.key_id_prefix().is_some() {
         not_found("no key or volume matches; check the digits")
     } else if term.key_id().is_some() {
-        // A 32-digit id could also be a device id.
+        // The user may have entered a device id, which also has 32 digits, so mention --device.
         not_found("no key or volume has that id; the keys of a device are found by --device")
     } else if id.chars().all(|c| c.is_ascii_hexdigit() || c == '-') {
         let digits = id.chars().filter(|c| *c != '-').count();
@@ -269,9 +275,11 @@ async fn find(context: &Context, client: &Client, args: &FindArgs) -> CommandRes
 
     let is_by_id = matches!(query, KeyQuery::Term(_)) && response.devices.is_empty();
     let keys = KeyView::in_boot_order(response.keys);
+    // A search by key id may find only a superseded key, so look up the newest key of its volume. A
+    // search by device already includes the newest keys.
+    let newest = if is_by_id { find_newest_ids(client, &keys).await? } else { BTreeMap::new() };
     let view = FoundView {
-        // A search by device already includes the newest keys.
-        newest: if is_by_id { newest(client, &keys).await? } else { BTreeMap::new() },
+        newest,
         keys,
         devices: response.devices.into_iter().map(Into::into).collect(),
         truncated: response.truncated,
@@ -283,13 +291,15 @@ async fn find(context: &Context, client: &Client, args: &FindArgs) -> CommandRes
     context.printer.print(&view)?;
 
     if !view.deleted.is_empty() {
-        let deleted: Vec<_> = view.deleted.iter().map(DeletedKeyView::explanation).collect();
-        return Err(CliError::new(Exit::NotFound, deleted.join(" ")).with_reason("KEY_DELETED"));
+        let explanations: Vec<_> = view.deleted.iter().map(DeletedKeyView::explanation).collect();
+        return Err(
+            CliError::new(Exit::NotFound, explanations.join(" ")).with_reason("KEY_DELETED")
+        );
     }
 
     if !view.missing.is_empty() {
-        let missing: Vec<_> = view.missing.iter().map(MissingKeyView::in_words).collect();
-        return Err(CliError::new(Exit::NotFound, missing.join(" ")));
+        let explanations: Vec<_> = view.missing.iter().map(MissingKeyView::in_words).collect();
+        return Err(CliError::new(Exit::NotFound, explanations.join(" ")));
     }
 
     if !view.sound_alike.is_empty() {
@@ -299,19 +309,20 @@ async fn find(context: &Context, client: &Client, args: &FindArgs) -> CommandRes
     }
 
     if view.keys.is_empty() {
-        return Err(match view.devices.is_empty() {
-            true => nothing_found(&query),
-            false => {
-                CliError::new(Exit::NotFound, "a device matches, but no key of it that you may see")
-            }
-        });
+        if view.devices.is_empty() {
+            return Err(nothing_found(&query));
+        }
+        return Err(CliError::new(
+            Exit::NotFound,
+            "a device matches, but no key of it that you may see",
+        ));
     }
 
     Ok(Exit::Ok)
 }
 
 /// Maps the id of each superseded key to the id of the newest key of its volume.
-async fn newest(
+async fn find_newest_ids(
     client: &Client,
     keys: &[KeyView],
 ) -> Result<BTreeMap<String, String>, ClientError> {
@@ -321,15 +332,18 @@ async fn newest(
             return Err(ClientError::BadResponse("a key's device or volume has no id".to_owned()));
         };
 
-        let newest = KeyView::newest(client.key_history(device, Some(volume)).await?);
-        let other = newest.filter(|newest| newest.protector_id != key.protector_id);
-        newest_ids.extend(other.map(|newest| (key.protector_id.clone(), newest.protector_id)));
+        let history = client.key_history(device, Some(volume)).await?;
+        if let Some(newest) = KeyView::newest(history)
+            && newest.protector_id != key.protector_id
+        {
+            newest_ids.insert(key.protector_id.clone(), newest.protector_id);
+        }
     }
 
     Ok(newest_ids)
 }
 
-async fn history(context: &Context, client: &Client, args: &HistoryArgs) -> CommandResult {
+async fn print_history(context: &Context, client: &Client, args: &HistoryArgs) -> CommandResult {
     let device = args.device.id_to_read(context, client).await?;
     let keys = client.key_history(device, args.volume).await?;
     let view = HistoryView { keys: KeyView::in_boot_order(keys) };
@@ -375,7 +389,7 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Com
 
     // Print the key even if the package cannot be written, because the disclosure has been
     // recorded.
-    let package = match (file, &disclosure.package) {
+    let package_message = match (file, &disclosure.package) {
         (Some(file), Some(package)) => file.write(package).map(Some),
         (Some(file), None) => {
             Ok(file.discard().or(Some("no key package was escrowed with this key".to_owned())))
@@ -389,7 +403,7 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Com
     }
     context.printer.print(&view)?;
 
-    if let Some(message) = package? {
+    if let Some(message) = package_message? {
         context.printer.progress(message);
     }
     Ok(Exit::Ok)

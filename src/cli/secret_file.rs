@@ -30,8 +30,7 @@ impl SecretFile {
     /// Writes the key package to the file and syncs it. Returns a message for the user that names
     /// the file.
     pub(crate) fn write(mut self, bytes: &[u8]) -> Result<String, CliError> {
-        let written = self.file.write_all(bytes).and_then(|()| self.file.sync_all());
-        match written {
+        match self.file.write_all(bytes).and_then(|()| self.file.sync_all()) {
             Ok(()) => Ok(format!("the key package is in {}", self.path.display())),
             Err(error) => Err(CliError::failed(format!(
                 "the key above is disclosed, its key package is not saved: {}: {error}; disclose \
@@ -43,7 +42,9 @@ impl SecretFile {
 
     /// Removes the unused, empty secret file. Returns a message for the user if that fails.
     pub(crate) fn discard(self) -> Option<String> {
-        let removed = std::fs::remove_file(&self.path);
-        removed.err().map(|error| format!("{} was not removed: {error}", self.path.display()))
+        match std::fs::remove_file(&self.path) {
+            Ok(()) => None,
+            Err(error) => Some(format!("{} was not removed: {error}", self.path.display())),
+        }
     }
 }

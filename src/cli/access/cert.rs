@@ -83,7 +83,7 @@ pub struct SubjectArgs {
 }
 
 impl SubjectArgs {
-    async fn subject(self, client: &Client) -> Result<DenialSubject, CliError> {
+    async fn resolve(self, client: &Client) -> Result<DenialSubject, CliError> {
         match (self.subject, self.file) {
             (Some(subject), _) => subject.resolve(client).await,
             (None, Some(path)) => {
@@ -110,7 +110,7 @@ async fn execute(context: &Context, command: CertCommand) -> CommandResult {
     match command {
         CertCommand::Deny { subject, reason } => {
             let client = context.connection.client()?;
-            let subject = subject.subject(&client).await?;
+            let subject = subject.resolve(&client).await?;
             let changed = client.deny(&subject, &reason).await?;
             let description = format!("{subject} is denied");
 
@@ -126,7 +126,7 @@ async fn execute(context: &Context, command: CertCommand) -> CommandResult {
         }
         CertCommand::Allow { subject } => {
             let client = context.connection.client()?;
-            let subject = subject.subject(&client).await?;
+            let subject = subject.resolve(&client).await?;
             let changed = client.allow(&subject).await?;
 
             let description = format!("{subject} is removed from the deny-list");
@@ -135,7 +135,8 @@ async fn execute(context: &Context, command: CertCommand) -> CommandResult {
         CertCommand::Renew => renew::run(context).await?,
         CertCommand::RenewDevice { out } => return enrol::renew(context, &out).await,
         CertCommand::Pki(command) => {
-            context.printer.print(&pki::run(command, SystemClock.now())?)?
+            let view = pki::run(command, SystemClock.now())?;
+            context.printer.print(&view)?;
         }
         CertCommand::AgentCa(command) => return agent_ca::run(context, command).await,
         CertCommand::List => {

@@ -98,8 +98,8 @@ async fn execute(context: &Context, args: LoginArgs) -> CommandResult {
         return Err(CliError::usage("--portal: must be a URL such as https://keys.example.org"));
     }
 
-    let listening = |error| CliError::failed(format!("listening on 127.0.0.1:{port}: {error}"));
-    let callback = Callback::listen(port).await.map_err(listening)?;
+    let listen_error = |error| CliError::failed(format!("listening on 127.0.0.1:{port}: {error}"));
+    let callback = Callback::listen(port).await.map_err(listen_error)?;
 
     // The verifier is the half of the access token that never enters the browser.
     let verifier = Zeroizing::new(system_rng().random::<[u8; 16]>());
@@ -116,7 +116,7 @@ async fn execute(context: &Context, args: LoginArgs) -> CommandResult {
     let (sender, answers) = mpsc::channel(1);
     let finishing = async {
         let AuthorizationResponse::Granted { code, actor, expires_ms } =
-            answer(answers, wait).await?
+            wait_for_answer(answers, wait).await?
         else {
             return Err(CliError::new(Exit::Denied, "the login was cancelled in the browser"));
         };
@@ -130,18 +130,18 @@ async fn execute(context: &Context, args: LoginArgs) -> CommandResult {
     };
 
     tokio::select! {
-        Err(error) = callback.serve(&state, sender) => Err(listening(error)),
+        Err(error) = callback.serve(&state, sender) => Err(listen_error(error)),
         result = finishing => result,
     }
 }
 
 /// Waits up to `wait` seconds for the authorization response from the browser.
-async fn answer(
+async fn wait_for_answer(
     mut answers: mpsc::Receiver<AuthorizationResponse>,
     wait: u64,
 ) -> Result<AuthorizationResponse, CliError> {
-    let first = tokio::time::timeout(Duration::from_secs(wait), answers.recv()).await;
-    first.ok().flatten().ok_or_else(|| {
+    let response = tokio::time::timeout(Duration::from_secs(wait), answers.recv()).await;
+    response.ok().flatten().ok_or_else(|| {
         let message = format!(
             "no browser completed the login within {wait} s. If your browser is on another \
              machine, see `holdfast login --help`, --port"
@@ -152,13 +152,13 @@ async fn answer(
 
 pub fn log_out(context: &Context) -> CommandResult {
     let file = token_file::path(&context.connection)?;
-    let removed = remove(&file)?;
+    let removed = remove_token_file(&file)?;
 
     context.printer.print(&LoggedOut { removed, file })?;
     Ok(Exit::Ok)
 }
 
-fn remove(file: &Path) -> Result<bool, CliError> {
+fn remove_token_file(file: &Path) -> Result<bool, CliError> {
     match std::fs::remove_file(file) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),

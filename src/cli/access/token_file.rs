@@ -15,8 +15,7 @@ const NAME: &str = "holdfast/access-token";
 
 /// Returns the path of the access token file: the one given on the command line, or the default.
 pub(crate) fn path(connection: &ConnectionArgs) -> Result<PathBuf, CliError> {
-    let path = connection.access_token_file.clone().or_else(default_path);
-    path.ok_or_else(|| {
+    connection.access_token_file.clone().or_else(default_path).ok_or_else(|| {
         CliError::usage(
             "give --access-token-file or set HOLDFAST_ACCESS_TOKEN_FILE: there is no \
              home directory",
@@ -35,10 +34,10 @@ fn default_path() -> Option<PathBuf> {
 }
 
 fn path_from_env(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
-    let absolute = |name| variable(name).filter(|path| path.is_absolute());
-    absolute("XDG_RUNTIME_DIR")
-        .or_else(|| absolute("XDG_STATE_HOME"))
-        .or_else(|| absolute("HOME").map(|home| home.join(".local/state")))
+    let absolute_path_in = |name| variable(name).filter(|path| path.is_absolute());
+    absolute_path_in("XDG_RUNTIME_DIR")
+        .or_else(|| absolute_path_in("XDG_STATE_HOME"))
+        .or_else(|| absolute_path_in("HOME").map(|home| home.join(".local/state")))
         .map(|dir| dir.join(NAME))
 }
 

@@ -81,7 +81,8 @@ pub fn run(context: &Context, command: UserCommand) -> crate::CommandFuture<'_> 
 async fn execute(context: &Context, command: UserCommand) -> CommandResult {
     match command {
         UserCommand::Create(args) => {
-            context.printer.print(&args.issue(SystemClock.now())?)?;
+            let view = args.issue(SystemClock.now())?;
+            context.printer.print(&view)?;
             Ok(Exit::Ok)
         }
         UserCommand::Role(command) => grant::run(context, command).await,
@@ -98,13 +99,13 @@ async fn execute(context: &Context, command: UserCommand) -> CommandResult {
                 error
             })?;
 
-            erasures(context, &client).await
+            print_erasures(context, &client).await
         }
-        UserCommand::Erasures => erasures(context, &context.connection.client()?).await,
+        UserCommand::Erasures => print_erasures(context, &context.connection.client()?).await,
     }
 }
 
-async fn erasures(context: &Context, client: &Client) -> CommandResult {
+async fn print_erasures(context: &Context, client: &Client) -> CommandResult {
     let erasures = client.erasures().await?.iter().map(ErasureView::from).collect();
     context.printer.print(&ErasuresView { erasures })?;
     Ok(Exit::Ok)
@@ -121,7 +122,8 @@ struct ErasureView {
     /// Whose data is erased; empty once the erasure has finished.
     user: String,
     stage: &'static str,
-    /// The last audit record that the stage has read. The last one to read is `number`.
+    /// The sequence number of the last audit record that the stage has read. The stage reads up to
+    /// the record with the sequence number `number`.
     read: u64,
     erased_records: u64,
     held_records: u64,
@@ -148,6 +150,7 @@ impl From<&v1::Erasure> for ErasureView {
             Stage::Finished => ("finished", format!("finished {}", time(erasure.finished_at_ms))),
         };
 
+        let is_finished = erasure.finished_at_ms > 0;
         Self {
             number: erasure.number,
             user: erasure.user.as_ref().map(user_text).unwrap_or_default(),
@@ -157,7 +160,7 @@ impl From<&v1::Erasure> for ErasureView {
             held_records: erasure.held_records,
             privileged_records: erasure.privileged_records,
             begun_at_ms: erasure.begun_at_ms,
-            finished_at_ms: Some(erasure.finished_at_ms).filter(|at| *at > 0),
+            finished_at_ms: is_finished.then_some(erasure.finished_at_ms),
             progress,
         }
     }
@@ -192,18 +195,17 @@ impl Show for ErasuresView {
             "privileged",
         ];
 
-        let has_held_records = self.erasures.iter().any(|erasure| erasure.held_records > 0);
-        let has_privileged_records =
-            self.erasures.iter().any(|erasure| erasure.privileged_records > 0);
-        let notes = [
-            has_held_records
-                .then_some("data under a legal hold was kept: erase again once it is lifted"),
-            has_privileged_records.then_some(
+        let mut output = TextOutput::new().table(columns, rows);
+        if self.erasures.iter().any(|erasure| erasure.held_records > 0) {
+            output = output.line("data under a legal hold was kept: erase again once it is lifted");
+        }
+        if self.erasures.iter().any(|erasure| erasure.privileged_records > 0) {
+            output = output.line(
                 "the names in recent privileged actions were kept: erase again after \
-             retention.privileged_caller_days",
-            ),
-        ];
+                         retention.privileged_caller_days",
+            );
+        }
 
-        TextOutput::new().table(columns, rows).lines(notes.into_iter().flatten().map(str::to_owned))
+        output
     }
 }

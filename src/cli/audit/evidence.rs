@@ -41,7 +41,7 @@ pub struct VerifyArgs {
 }
 
 /// Fetches a signed checkpoint of the audit log and writes it to the new file `out`.
-pub(super) async fn checkpoint(
+pub(super) async fn save_checkpoint(
     context: &Context,
     client: &Client,
     out: &Path,
@@ -50,8 +50,9 @@ pub(super) async fn checkpoint(
     let file = OutFile::create(out)?;
     let checkpoint = client.audit_checkpoint(stale).await?;
 
-    let line = checkpoint.to_line();
-    let line = line.map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
+    let line = checkpoint
+        .to_line()
+        .map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
     file.write(line.as_bytes())?;
 
     context.printer.print(&CheckpointView::from(&checkpoint))?;
@@ -70,8 +71,7 @@ pub(super) fn verify(
     if !args.checkpoint.is_empty() || !args.receipt.is_empty() {
         let ca = pinned_ca(context)?;
         for path in &args.checkpoint {
-            let checkpoints = Checkpoint::read_all(BufReader::new(open(path)?), &ca, now);
-            let checkpoints = checkpoints
+            let checkpoints = Checkpoint::read_all(BufReader::new(open(path)?), &ca, now)
                 .map_err(|error| failed(path, "the checkpoint doesn't verify", &error))?;
             anchors.extend(checkpoints.iter().map(Anchor::from));
         }
@@ -88,16 +88,16 @@ pub(super) fn verify(
         anchors.push(Anchor { position, cluster: None, time: None, source });
     }
 
-    let verified = verify_export(BufReader::new(open(path)?), &anchors);
-    let verified = verified.map_err(|error| match error {
-        // These errors are not evidence of tampering, but they do not rule it out either.
-        EvidenceError::PossiblyTruncated { .. } | EvidenceError::PartialExport { .. } => {
-            let message =
-                format!("the audit export may be incomplete: {}: {error}", path.display());
-            CliError::new(Exit::Partial, message).with_reason("EXPORT_ENDS_EARLIER")
-        }
-        error => failed(path, "the audit export doesn't verify", &error),
-    })?;
+    let verified =
+        verify_export(BufReader::new(open(path)?), &anchors).map_err(|error| match error {
+            // These errors are not evidence of tampering, but they do not rule it out either.
+            EvidenceError::PossiblyTruncated { .. } | EvidenceError::PartialExport { .. } => {
+                let message =
+                    format!("the audit export may be incomplete: {}: {error}", path.display());
+                CliError::new(Exit::Partial, message).with_reason("EXPORT_ENDS_EARLIER")
+            }
+            error => failed(path, "the audit export doesn't verify", &error),
+        })?;
 
     if verified.newest_erasure > verified.end.sequence {
         let message = format!(
@@ -192,18 +192,20 @@ impl Show for FileView {
         let Self { first, last, records, head_hash, anchors, known_to, .. } = self;
         let summary =
             format!("audit log verified: {records} records, {first} to {last}, head {head_hash}");
-        let coverage = match anchors {
-            0 => "only the hash chain was checked, so truncation or a complete forgery cannot be \
-                 ruled out: give --checkpoint"
-                .to_owned(),
-            _ if known_to == last => format!(
+        let coverage = if *anchors == 0 {
+            "only the hash chain was checked, so truncation or a complete forgery cannot be ruled \
+                     out: give --checkpoint"
+                .to_owned()
+        } else if known_to == last {
+            format!(
                 "all records are confirmed by checkpoints, receipts or known hashes ({anchors} \
-                 checked)"
-            ),
-            _ => format!(
+                         checked)"
+            )
+        } else {
+            format!(
                 "records up to {known_to} are confirmed by checkpoints, receipts or known hashes; \
-                 for the rest only the hash chain was checked"
-            ),
+                         for the rest only the hash chain was checked"
+            )
         };
 
         let output = TextOutput::new().line(summary).line(coverage);

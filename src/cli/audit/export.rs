@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_client::evidence::{
-    EvidenceError, ExportHead, ExportWriter, ResumableExport, VerifiedExport, resumable,
+    EvidenceError, ExportHead, ExportWriter, ResumableExport, VerifiedExport, read_resumable,
     verify_export,
 };
 use holdfast_client::views::archived_notice;
@@ -17,10 +17,13 @@ use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::AuditPosition;
 use serde::Serialize;
 
-use super::times::{TimeArgs, first_at};
+use super::times::{TimeArgs, find_first_record_since};
 use crate::Context;
 use crate::escrow::receipt::failed;
 use crate::out_file::{refuse_existing, sync_directory};
+
+/// The value of `--to` or of a time bound that sets no limit.
+const UNBOUNDED: u64 = 0;
 
 /// Arguments of `holdfast audit export`.
 #[derive(Debug, clap::Args)]
@@ -46,68 +49,81 @@ pub struct ExportArgs {
     times: TimeArgs,
 }
 
+/// The sequence numbers of the first and the last record of an export.
+struct RecordRange {
+    first: u64,
+    last: u64,
+}
+
 impl ExportArgs {
     /// Returns the sequence numbers of the first and the last record to export. Time bounds can be
     /// converted to sequence numbers because an export is a contiguous part of the audit log, whose
     /// timestamps never decrease.
-    async fn range(&self, client: &Client, newest: u64) -> Result<(u64, u64), CliError> {
+    async fn resolve_range(&self, client: &Client, newest: u64) -> Result<RecordRange, CliError> {
         let [since_ms, until_ms] = self.times.millis();
         let first = match since_ms {
-            0 => self.from,
-            time => first_at(client, time, newest).await?,
+            UNBOUNDED => self.from,
+            time => find_first_record_since(client, time, newest).await?,
         };
         let last = match (until_ms, self.to) {
-            (0, 0) => newest,
-            (0, last) => last,
-            (time, _) => first_at(client, time, newest).await?.saturating_sub(1),
+            (UNBOUNDED, UNBOUNDED) => newest,
+            (UNBOUNDED, last) => last,
+            // `--until` is exclusive, so end before the first record at or after that time.
+            (time, _) => find_first_record_since(client, time, newest).await?.saturating_sub(1),
         };
 
-        Ok((first, last))
+        Ok(RecordRange { first, last })
     }
 }
 
 /// Exports the audit log to a file, which gets its final name only when it is complete.
 pub(super) async fn export(context: &Context, client: &Client, args: &ExportArgs) -> CommandResult {
     refuse_existing(&args.out)?;
-    let checkpoint = client.audit_checkpoint(false).await?;
+    let stale = false;
+    let checkpoint = client.audit_checkpoint(stale).await?;
     let part = PartialExport::open(&args.out)?;
     let interrupted = part.resume_state()?;
 
     let mut head =
         ExportHead::new(checkpoint.cluster, checkpoint.fields.head, SystemClock.now().as_millis());
-    (head.first, head.last) = args.range(client, head.head_sequence).await?;
+    let range = args.resolve_range(client, head.head_sequence).await?;
+    head.first = range.first;
+    head.last = range.last;
 
-    let archived = client.audit_head(false).await?.archived.map_or(0, |last| last.sequence);
-    if let Some(notice) = archived_notice(archived) {
-        if head.last <= archived {
-            // A file with an interrupted export is kept.
+    let last_archived = client.audit_head(stale).await?.archived.map_or(0, |last| last.sequence);
+    if let Some(notice) = archived_notice(last_archived) {
+        if head.last <= last_archived {
+            // All requested records are archived. Remove the `.part` file, unless it holds an
+            // interrupted export.
             if interrupted.is_none() {
                 part.remove()?;
             }
             return Err(CliError::new(Exit::NotFound, notice));
         }
 
-        head.first = head.first.max(archived + 1);
+        head.first = head.first.max(last_archived + 1);
         context.printer.progress(notice);
     }
 
-    let bounded = args.to != 0 || head.last < head.head_sequence;
+    let bounded = args.to != UNBOUNDED || head.last < head.head_sequence;
     let view = match interrupted {
         Some(interrupted) => {
             part.expect_same(&interrupted.head, &head, bounded)?;
             context.printer.progress(format!("resuming {}", part.path.display()));
 
-            let complete = interrupted.complete;
+            let is_complete = interrupted.complete;
+
+            // Cut the file back to the end of its valid part, and continue writing there.
             part.file.set_len(interrupted.length).map_err(|error| part.error(&error))?;
             (&part.file).seek(SeekFrom::End(0)).map_err(|error| part.error(&error))?;
 
             let head = interrupted.head.clone();
-            if complete {
+            if is_complete {
                 let end = verify_complete(&part)?;
                 ExportedView::new(&args.out, &head, end.records, end.end)
             } else {
                 let writer = ExportWriter::resume(BufWriter::new(&part.file), interrupted);
-                copy(client, &part, head, Some(writer), &args.out).await?
+                copy_records(client, &part, head, Some(writer), &args.out).await?
             }
         }
         None => {
@@ -121,7 +137,7 @@ pub(super) async fn export(context: &Context, client: &Client, args: &ExportArgs
             }
 
             part.file.set_len(0).map_err(|error| part.error(&error))?;
-            copy(client, &part, head, None, &args.out).await?
+            copy_records(client, &part, head, None, &args.out).await?
         }
     };
 
@@ -137,18 +153,14 @@ fn verify_complete(part: &PartialExport) -> Result<VerifiedExport, CliError> {
 
 /// Copies audit records from the servers into the partial export file and finishes the export. If
 /// `writer` is `None`, creates one as soon as the hash preceding the first record is known.
-async fn copy<'a>(
+async fn copy_records<'a>(
     client: &Client,
     part: &'a PartialExport,
     head: ExportHead,
     mut writer: Option<ExportWriter<BufWriter<&'a File>>>,
     out: &Path,
 ) -> Result<ExportedView, CliError> {
-    let with_resume_advice = |mut error: CliError| {
-        error.add_advice(format!("run the command again to resume {}", part.path.display()));
-        error
-    };
-    let incomplete =
+    let incomplete_error =
         |error: EvidenceError| failed(&part.path, "the export is not complete", &error);
 
     let first = writer.as_ref().map_or(Some(head.first), ExportWriter::next);
@@ -156,7 +168,7 @@ async fn copy<'a>(
         let filter = AuditFilter { first, last: head.last, ..AuditFilter::default() };
         let mut listing = client.audit_records(&filter);
         while let Some(page) =
-            listing.next().await.map_err(|error| with_resume_advice(error.into()))?
+            listing.next().await.map_err(|error| part.with_resume_advice(error.into()))?
         {
             for record in &page {
                 let writer = match &mut writer {
@@ -167,11 +179,11 @@ async fn copy<'a>(
                             head.previous_hash = previous_hash(&record.previous_hash)?;
                         }
                         let file = BufWriter::new(&part.file);
-                        writer.insert(ExportWriter::begin(file, head).map_err(incomplete)?)
+                        writer.insert(ExportWriter::begin(file, head).map_err(incomplete_error)?)
                     }
                 };
 
-                writer.write_record(record).map_err(incomplete)?;
+                writer.write_record(record).map_err(incomplete_error)?;
             }
         }
     }
@@ -182,8 +194,8 @@ async fn copy<'a>(
         ));
     };
 
-    let finished = writer.finish().map_err(incomplete)?;
-    Ok(ExportedView::new(out, &head, finished.records, finished.end))
+    let summary = writer.finish().map_err(incomplete_error)?;
+    Ok(ExportedView::new(out, &head, summary.records, summary.end))
 }
 
 fn previous_hash(bytes: &[u8]) -> Result<[u8; 32], CliError> {
@@ -225,12 +237,12 @@ impl PartialExport {
     /// Returns the state left by an interrupted export, or `None` if the file has no complete
     /// header.
     fn resume_state(&self) -> Result<Option<ResumableExport>, CliError> {
-        let empty = self.file.metadata().map_err(|error| self.error(&error))?.len() == 0;
-        if empty {
+        let is_empty = self.file.metadata().map_err(|error| self.error(&error))?.len() == 0;
+        if is_empty {
             return Ok(None);
         }
 
-        match resumable(BufReader::new(&self.file)) {
+        match read_resumable(BufReader::new(&self.file)) {
             Ok(interrupted) => Ok(Some(interrupted)),
             Err(EvidenceError::Line { line: 1, source })
                 if matches!(*source, EvidenceError::TruncatedLine) =>
@@ -239,6 +251,12 @@ impl PartialExport {
             }
             Err(error) => Err(self.unusable(&error)),
         }
+    }
+
+    /// Adds the advice that this export can be resumed.
+    fn with_resume_advice(&self, mut error: CliError) -> CliError {
+        error.add_advice(format!("run the command again to resume {}", self.path.display()));
+        error
     }
 
     fn unusable(&self, error: &EvidenceError) -> CliError {
@@ -275,6 +293,8 @@ impl PartialExport {
 
         let path_error =
             |error: std::io::Error| CliError::failed(format!("{}: {error}", out.display()));
+
+        // A hard link fails if `out` exists, whereas a rename would overwrite it.
         std::fs::hard_link(&self.path, out).map_err(path_error)?;
         self.remove()?;
         sync_directory(out).map_err(path_error)

@@ -19,6 +19,7 @@ pub(crate) struct TimeArgs {
 impl TimeArgs {
     /// Returns `[since, until]` in milliseconds since the Unix epoch; 0 means unbounded.
     pub(crate) fn millis(self) -> [u64; 2] {
+        // A given time becomes at least 1, so that it is not mistaken for "unbounded".
         [self.since, self.until].map(|time| {
             time.map_or(0, |time| u64::try_from(time.as_millisecond()).unwrap_or(0).max(1))
         })
@@ -27,7 +28,7 @@ impl TimeArgs {
 
 /// Returns the sequence number of the first audit record at or after `since_ms`, or `newest + 1` if
 /// there is none.
-pub(super) async fn first_at(
+pub(super) async fn find_first_record_since(
     client: &Client,
     since_ms: u64,
     newest: u64,

@@ -1,5 +1,6 @@
-//! Waits for a learner to catch up. The time that this takes depends on the state and the link, so
-//! only a lack of progress is limited.
+//! Waits for a learner to catch up. The duration depends on the size of the state and the speed of
+//! the link, so there is no overall timeout. The wait fails only if the learner stops making
+//! progress.
 
 use std::time::Duration;
 
@@ -83,56 +84,68 @@ impl CatchUp {
         let status = match status {
             Ok(status) => status,
             Err(error) if error.has_reason(ErrorReason::ClusterNotInitialised) => {
-                return self.report("has received nothing from the cluster yet").map(|()| false);
+                self.report("has received nothing from the cluster yet")?;
+                return Ok(false);
             }
-            Err(error) => return self.report(&format!("has no status: {error}")).map(|()| false),
+            Err(error) => {
+                self.report(&format!("has no status: {error}"))?;
+                return Ok(false);
+            }
         };
 
-        let joining = status.joining.as_ref().filter(|_| status.node_id == self.node.get());
+        let joining =
+            if status.node_id == self.node.get() { status.joining.as_ref() } else { None };
         let learner = match member(status, self.node).or(joining) {
             Some(learner) if learner.reachable => learner,
             other => {
                 let reason = other.map_or("it is not a member", |learner| learner.error.as_str());
-                return self.report(&format!("does not respond: {reason}")).map(|()| false);
+                self.report(&format!("does not respond: {reason}"))?;
+                return Ok(false);
             }
         };
-        self.record(learner)?;
+        self.track_progress(learner)?;
 
-        let leaders =
-            status.members.iter().filter(|member| member.role() == v1::MemberRole::Leader);
-        let leader = leaders.max_by_key(|leader| leader.last_log_index);
+        let leader = status
+            .members
+            .iter()
+            .filter(|member| member.role() == v1::MemberRole::Leader)
+            .max_by_key(|leader| leader.last_log_index);
         self.target = self.target.or(leader.map(|leader| leader.last_log_index));
-        if self.target.take_if(|target| learner.applied_index >= *target).is_some() {
+        if self.target.is_some_and(|target| learner.applied_index >= target) {
+            self.target = None;
             return Ok(true);
         }
 
         let disk = if learner.disk_low { ", and is low on disk space" } else { "" };
-        let activity = self.describe(learner, leader) + disk;
-        self.report(&activity).map(|()| false)
+        let activity = self.describe_step(learner, leader) + disk;
+        self.report(&activity)?;
+        Ok(false)
     }
 
     /// Describes the learner's current step, with its remaining time.
-    fn describe(
+    fn describe_step(
         &mut self,
         learner: &v1::MemberStatus,
         leader: Option<&v1::MemberStatus>,
     ) -> String {
         let building = leader.and_then(|leader| leader.building_snapshot);
+        let has_empty_log = learner.last_log_index == 0;
         let (step, done, total) = match (learner.incoming_snapshot, building, leader) {
             (Some(snapshot), ..) => {
                 (Step::Snapshot(snapshot.phase()), snapshot.done_bytes, snapshot.size_bytes)
             }
-            (_, Some(building), _) if learner.last_log_index == 0 => {
+            (_, Some(building), _) if has_empty_log => {
                 (Step::Waiting, building.done_records, building.total_records)
             }
             (.., Some(leader)) => (Step::Log, learner.applied_index, leader.last_log_index),
-            (.., None) if learner.last_log_index == 0 => {
+            (.., None) if has_empty_log => {
                 return "is waiting for the leader, which may be preparing a snapshot".to_owned();
             }
             (.., None) => return format!("has applied {} log entries", learner.applied_index),
         };
 
-        // Each step has its own estimate.
+        // Each step has its own estimate. If the step has changed, drop the old estimate, so that a
+        // new one is started below.
         self.step.take_if(|(last, _)| *last != step);
         let (_, estimate) = self.step.get_or_insert_with(|| (step, Estimate::start(done)));
 
@@ -168,18 +181,24 @@ impl CatchUp {
         Ok(())
     }
 
-    fn record(&mut self, learner: &v1::MemberStatus) -> Result<(), CliError> {
+    fn track_progress(&mut self, learner: &v1::MemberStatus) -> Result<(), CliError> {
+        // Receiving an entry and applying one both count as progress, and both increase this sum.
         let log = learner.last_log_index.saturating_add(learner.applied_index);
-        let snapshot = learner.incoming_snapshot.map(|incoming| SnapshotProgress {
-            phase: incoming.phase,
-            done_bytes: incoming.done_bytes,
-        });
-        let snapshot = snapshot.or(self.snapshot);
+        let snapshot = learner
+            .incoming_snapshot
+            .map(|incoming| SnapshotProgress {
+                phase: incoming.phase,
+                done_bytes: incoming.done_bytes,
+            })
+            .or(self.snapshot);
         if log > self.log || snapshot != self.snapshot {
             self.progressed_at = Instant::now();
         }
 
-        self.snapshot_restarts += u32::from(snapshot < self.snapshot);
+        // A snapshot's progress goes backwards only if its transfer has started again.
+        if snapshot < self.snapshot {
+            self.snapshot_restarts += 1;
+        }
         self.log = log.max(self.log);
         self.snapshot = snapshot;
         if self.snapshot_restarts > MAX_SNAPSHOT_RESTARTS {
@@ -196,8 +215,9 @@ impl CatchUp {
 
 /// Returns the status of the member `node`.
 pub fn member(status: &v1::GetStatusResponse, node: NodeId) -> Option<&v1::MemberStatus> {
-    let has_id = |spec: &v1::NodeSpec| spec.node_id == node.get();
-    status.members.iter().find(|member| member.node.as_ref().is_some_and(has_id))
+    status.members.iter().find(|member| {
+        member.node.as_ref().is_some_and(|spec: &v1::NodeSpec| spec.node_id == node.get())
+    })
 }
 
 /// Waits until a learner has caught up, and promotes it. The call can be repeated.
@@ -212,9 +232,10 @@ pub async fn promote_when_caught_up(
     let mut catch_up = CatchUp::new(printer, node);
     let mut attempts = 0;
     loop {
-        let is_ready = match client.status_with_leader(true).await {
+        let is_ready = match client.status_of_all_members_with_leader().await {
             Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error.into()),
-            // The leader decides about a voter, and about a node that is not a member.
+            // A node that is already a voter, or is not a member, has nothing to catch up on. Send
+            // the request at once, and let the leader accept or refuse it.
             Ok(status)
                 if status.joining.is_none()
                     && member(&status, node).is_none_or(|member| member.voter) =>

@@ -42,10 +42,11 @@ pub(super) enum Change {
 
 /// The cluster's log position and leader before a change.
 ///
-/// Servers answer a change that was already applied with the log entry that applied it. They give
-/// the same answer when the client retries after a lost response, so only a status read before the
-/// first attempt can tell the two cases apart. All members are queried, because the responding
-/// server may lag behind while the leader does not.
+/// If a change was already applied, the servers answer with the log entry that applied it. The
+/// answer is the same whether an earlier command applied the change, or this command did and then
+/// retried after a lost response. Comparing the entry with a status from before the first attempt
+/// tells the two cases apart. That status covers all members, because the responding server may lag
+/// behind the leader.
 #[derive(Debug, PartialEq, Eq)]
 struct Baseline {
     /// The highest last log index of any member.
@@ -55,9 +56,14 @@ struct Baseline {
 }
 
 impl Baseline {
-    fn of(status: &v1::GetStatusResponse) -> Self {
-        let leader = status.members.iter().filter(is_leader).max_by_key(|member| member.term);
-        let leader = leader.and_then(|member| member.node.as_ref()).map(|node| node.node_id);
+    fn from_status(status: &v1::GetStatusResponse) -> Self {
+        let leader = status
+            .members
+            .iter()
+            .filter(is_leader)
+            .max_by_key(|member| member.term)
+            .and_then(|member| member.node.as_ref())
+            .map(|node| node.node_id);
 
         Self {
             last_log_index: status
@@ -79,17 +85,20 @@ fn is_leader(member: &&v1::MemberStatus) -> bool {
     member.role() == v1::MemberRole::Leader
 }
 
-/// Returns the cluster status from a server that sees a leader. A server that was just removed sees
-/// none and knows nothing of later changes. It soon learns of its removal, and the client then asks
-/// another server. If there really is no leader, the change itself reports that.
-async fn status_with_leader(client: &Client) -> Result<v1::GetStatusResponse, ClientError> {
-    let mut status = client.status_with_leader(true).await?;
+/// Returns the cluster status from a server that sees a leader, and retries while there is none. A
+/// server that was just removed sees no leader and knows nothing of later changes. That server soon
+/// learns of its removal, and the client then asks another server. If the cluster really has no
+/// leader, the last status is returned, and the change fails afterwards.
+async fn wait_for_status_with_leader(
+    client: &Client,
+) -> Result<v1::GetStatusResponse, ClientError> {
+    let mut status = client.status_of_all_members_with_leader().await?;
     for _ in 0..MAX_STATUS_RETRIES {
         if status.members.iter().any(|member| is_leader(&member)) {
             break;
         }
         tokio::time::sleep(STATUS_RETRY_INTERVAL).await;
-        status = client.status_with_leader(true).await?;
+        status = client.status_of_all_members_with_leader().await?;
     }
 
     Ok(status)
@@ -103,8 +112,8 @@ impl Change {
         printer: Printer,
         client: &Client,
     ) -> Result<ChangedView, CliError> {
-        let status = status_with_leader(client).await?;
-        let before = Baseline::of(&status);
+        let status = wait_for_status_with_leader(client).await?;
+        let baseline = Baseline::from_status(&status);
 
         let (description, changed) = match self {
             Self::Add(node) => {
@@ -116,21 +125,21 @@ impl Change {
                     let next = format!("promote it with `holdfast cluster promote {id}`");
                     format!("node {id} is a learner; {next}")
                 };
-                (description, before.is_before(entry))
+                (description, baseline.is_before(entry))
             }
             Self::Promote(id) => {
                 let entry =
                     promote_when_caught_up(printer, client, NodeId::new(id)).await?.position;
-                (format!("node {id} is a voter"), before.is_before(entry))
+                (format!("node {id} is a voter"), baseline.is_before(entry))
             }
             Self::Remove(id) => {
                 let entry = client.remove_node(NodeId::new(id)).await?.position;
                 let description = format!("node {id} is removed; never use its id again");
-                (description, before.is_before(entry))
+                (description, baseline.is_before(entry))
             }
             Self::Transfer(to) => {
                 let leader = client.transfer_leadership(to.map(NodeId::new)).await?;
-                (format!("node {leader} is the leader"), leader.get() != before.leader)
+                (format!("node {leader} is the leader"), leader.get() != baseline.leader)
             }
         };
 
@@ -161,7 +170,7 @@ mod tests {
             ..Default::default()
         };
 
-        let before = Baseline::of(&status);
+        let before = Baseline::from_status(&status);
         assert_eq!(before, Baseline { last_log_index: 75, leader: 3 });
 
         let entry = |index| Some(v1::LogPosition { term: 5, index });

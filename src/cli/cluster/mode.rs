@@ -28,7 +28,7 @@ pub(super) async fn run(context: &Context, client: &Client, args: ModeArgs) -> C
         let is_pending = error.is_pending();
         let mut error = CliError::from(error);
         if is_pending {
-            error.add_advice(promise(mode).to_owned());
+            error.add_advice(describe_guarantee(mode).to_owned());
         }
         return Err(error);
     }
@@ -38,7 +38,7 @@ pub(super) async fn run(context: &Context, client: &Client, args: ModeArgs) -> C
     Ok(Exit::Ok)
 }
 
-const fn promise(mode: Mode) -> &'static str {
+const fn describe_guarantee(mode: Mode) -> &'static str {
     match mode {
         Mode::Standard => {
             "standard mode protects against mistakes and records what happens, but does not stop \
@@ -60,6 +60,6 @@ impl Show for ModeView {
     fn text_output(&self) -> TextOutput {
         TextOutput::new()
             .line(format!("the cluster is in {} mode", self.mode))
-            .line(promise(self.mode))
+            .line(describe_guarantee(self.mode))
     }
 }

@@ -20,13 +20,13 @@ impl FromStr for NamedNode {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text.parse() {
-            Ok(id @ 1..) => Ok(Self::Id(NodeId::new(id))),
-            _ if text.bytes().all(|byte| byte.is_ascii_digit()) => {
-                Err("must be a host name, or a node id from 1")
-            }
-            _ => Ok(Self::Host(text.to_owned())),
+        if let Ok(id @ 1..) = text.parse::<u64>() {
+            return Ok(Self::Id(NodeId::new(id)));
         }
+        if text.bytes().all(|byte| byte.is_ascii_digit()) {
+            return Err("must be a host name, or a node id from 1");
+        }
+        Ok(Self::Host(text.to_owned()))
     }
 }
 
@@ -38,12 +38,15 @@ impl NamedNode {
             return Ok(*id);
         }
 
-        let members = client.status_with_leader(false).await?.members.into_iter();
-        let addresses = members.filter_map(|member| member.node).flat_map(|node| {
+        let status = client.status_with_leader().await?;
+        let mut addresses = Vec::new();
+        for node in status.members.into_iter().filter_map(|member| member.node) {
             let id = NodeId::new(node.node_id);
-            [(id, node.client_address), (id, node.peer_address)]
-        });
-        self.id_among(&addresses.collect::<Vec<_>>())
+            addresses.push((id, node.client_address));
+            addresses.push((id, node.peer_address));
+        }
+
+        self.id_among(&addresses)
     }
 
     /// Returns true if this names the server with that id and those addresses.
@@ -62,10 +65,13 @@ impl NamedNode {
             Self::Host(name) => name,
         };
 
-        let matching = addresses.iter().filter(|(_, address)| is_name_of(name, address));
-        let mut matching: Vec<_> = matching.map(|(id, _)| *id).collect();
-        matching.dedup();
-        let (exit, problem) = match matching.as_slice() {
+        let mut matching_ids: Vec<_> = addresses
+            .iter()
+            .filter(|(_, address)| is_name_of(name, address))
+            .map(|(id, _)| *id)
+            .collect();
+        matching_ids.dedup();
+        let (exit, problem) = match matching_ids.as_slice() {
             [id] => return Ok(*id),
             [] => (Exit::NotFound, format!("no member has the host name {name:?}")),
             _ => (
@@ -87,12 +93,13 @@ fn is_name_of(name: &str, address: &str) -> bool {
 
     let name = holdfast_core::net::without_brackets(name);
     let host = parsed.host();
-    let without_domain = host.split('.').next().filter(|_| host.parse::<IpAddr>().is_err());
+    if address.eq_ignore_ascii_case(name) || host.eq_ignore_ascii_case(name) {
+        return true;
+    }
 
-    [address, host]
-        .into_iter()
-        .chain(without_domain)
-        .any(|candidate| candidate.eq_ignore_ascii_case(name))
+    let is_ip_address = host.parse::<IpAddr>().is_ok();
+    let without_domain = host.split_once('.').map_or(host, |(first_label, _)| first_label);
+    !is_ip_address && without_domain.eq_ignore_ascii_case(name)
 }
 
 #[cfg(test)]

@@ -23,26 +23,26 @@ pub(super) async fn run(
         return Err(CliError::usage("the new server needs an id that was never used"));
     }
 
-    // The old server may be the last one at the caller's addresses.
+    // Create a client for the new server, for use after the removal: the old server may be the only
+    // member among the caller's configured addresses.
     let new_server = context.connection.client_of(&node.client_address)?;
 
     // Validate first: a mistyped id must not leave the cluster with an extra member.
-    let status = client.status_with_leader(true).await?;
-    let print = |description: String, changed: bool| {
-        context.printer.print(&ChangedView { what: description, changed })
-    };
+    let status = client.status_of_all_members_with_leader().await?;
     match (member_state(&status, old), member_state(&status, new)) {
         (MemberState::Absent, MemberState::Voter) => {
-            print(
-                format!("nothing to do: node {new} is a voter, and node {old} is not a member"),
-                false,
-            )?;
+            let what =
+                format!("nothing to do: node {new} is a voter, and node {old} is not a member");
+            context.printer.print(&ChangedView { what, changed: false })?;
             return Ok(Exit::Ok);
         }
         (MemberState::Absent, MemberState::Absent | MemberState::Learner) => {
-            let members: Vec<_> =
-                status.members.iter().filter_map(|member| member.node.as_ref()).collect();
-            let ids: Vec<_> = members.iter().map(|node| node.node_id.to_string()).collect();
+            let ids: Vec<_> = status
+                .members
+                .iter()
+                .filter_map(|member| member.node.as_ref())
+                .map(|node| node.node_id.to_string())
+                .collect();
             let message = format!(
                 "node {old} is not a member of the cluster; the members are {}; nothing was \
                  changed",
@@ -51,16 +51,17 @@ pub(super) async fn run(
             return Err(CliError::new(Exit::NotFound, message));
         }
         (MemberState::Learner | MemberState::Voter, new_state) => {
-            steps(context, client, old, node, new_state).await?;
+            replace_member(context, client, old, node, new_state).await?;
         }
     }
 
-    print(format!("node {new} has replaced node {old}"), true)?;
+    let what = format!("node {new} has replaced node {old}");
+    context.printer.print(&ChangedView { what, changed: true })?;
     crate::warn_of_stranded_machines(context.printer, &new_server).await;
     Ok(Exit::Ok)
 }
 
-async fn steps(
+async fn replace_member(
     context: &Context,
     client: &Client,
     old: u64,
@@ -73,7 +74,8 @@ async fn steps(
         CliError::new(error.exit(), format!("{problem}: {error}; {advice}"))
     };
 
-    // This is also sent for an existing member, so that the servers check that it is the same node.
+    // Send the request even if the new node id is already a member, so that the servers check that
+    // the id belongs to the same node.
     client
         .add_learner(node)
         .await

@@ -66,7 +66,7 @@ impl SettingsArgs {
             changes.push(assignment(key, value, Path::new(""))?);
         }
 
-        // A server does not repeat an unknown name in its error, so the name is checked here too.
+        // Check the names here too, because a server's error does not say which name is unknown.
         match changes.iter().find(|(key, _)| !is_known(key)) {
             Some((key, _)) if key == REMOVED_SETTING => {
                 Err(CliError::usage(REMOVED_SETTING_NOTICE))
@@ -92,17 +92,23 @@ async fn execute(context: &Context, command: SettingsCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         SettingsCommand::Show => {
-            let settings = client.settings().await?.into_iter().map(|setting| SettingView {
-                key: setting.key,
-                value: setting.value,
-                default_value: setting.default_value,
-                description: setting.description,
-            });
-            context.printer.print(&SettingsView::new(settings.collect()))?;
+            let settings = client
+                .settings()
+                .await?
+                .into_iter()
+                .map(|setting| SettingView {
+                    key: setting.key,
+                    value: setting.value,
+                    default_value: setting.default_value,
+                    description: setting.description,
+                })
+                .collect();
+            context.printer.print(&SettingsView::new(settings))?;
         }
         SettingsCommand::Set(args) => {
             let changes = args.changes()?;
-            let response = client.set_settings(&changes, false).await?;
+            let dry_run = false;
+            let response = client.set_settings(&changes, dry_run).await?;
             context.printer.print(&SetView {
                 changed: response.changed,
                 changes: response.differences,
@@ -120,7 +126,8 @@ async fn execute(context: &Context, command: SettingsCommand) -> CommandResult {
                 problems = problems.and_then(|problems| Ok([problems, faults?].concat()));
             }
 
-            // A change of the logins may have ended the caller's own session.
+            // The status can be unreadable although the settings were stored, because a change of
+            // the login settings may have ended the caller's own session.
             let problems = problems
                 .unwrap_or_else(|error| vec![format!("the servers' status is unknown: {error}")]);
             if !problems.is_empty() {
@@ -129,7 +136,8 @@ async fn execute(context: &Context, command: SettingsCommand) -> CommandResult {
             }
         }
         SettingsCommand::Diff(args) => {
-            let response = client.set_settings(&args.changes()?, true).await?;
+            let dry_run = true;
+            let response = client.set_settings(&args.changes()?, dry_run).await?;
             context.printer.print(&SetView {
                 changed: response.changed,
                 changes: response.differences,
@@ -137,13 +145,17 @@ async fn execute(context: &Context, command: SettingsCommand) -> CommandResult {
             })?;
         }
         SettingsCommand::History => {
-            let changes = client.setting_history().await?.into_iter().map(|entry| EntryView {
-                audit_sequence: entry.audit_sequence,
-                time_ms: entry.time_ms,
-                actor: entry.actor,
-                change: entry.change,
-            });
-            let mut changes: Vec<_> = changes.collect();
+            let mut changes: Vec<_> = client
+                .setting_history()
+                .await?
+                .into_iter()
+                .map(|entry| EntryView {
+                    audit_sequence: entry.audit_sequence,
+                    time_ms: entry.time_ms,
+                    actor: entry.actor,
+                    change: entry.change,
+                })
+                .collect();
             context.add_names(&client, changes.iter_mut().map(|change| &mut change.actor)).await;
             context.printer.print(&HistoryView { changes })?;
         }
@@ -171,33 +183,38 @@ struct SettingView {
 
 impl SettingsView {
     fn new(settings: Vec<SettingView>) -> Self {
-        let value = |prefix: &str| {
-            let mut configured = settings.iter().filter(|setting| !setting.value.is_empty());
-            configured
-                .find(|setting| setting.key.starts_with(prefix))
-                .map(|setting| setting.value.clone())
-        };
+        let own_page = configured_value(&settings, "portal.url").map(|url| format!("{url}/me"));
+        let url = configured_value(&settings, "portal.self_service_url").or(own_page);
+        let has_self_service = configured_value(&settings, "self_service.claims").is_some();
 
-        let own_page = value("portal.url").map(|url| format!("{url}/me"));
-        let url = value("portal.self_service_url").or(own_page);
-        Self { recovery_url: value("self_service.claims").and(url), settings }
+        let recovery_url = if has_self_service { url } else { None };
+        Self { settings, recovery_url }
     }
+
+    /// Returns whether `table` is a table of which at least one entry is listed.
+    fn has_entries(&self, table: &SettingView) -> bool {
+        let Some(definition) = SettingDefinition::of(&table.key) else { return false };
+        definition.name == table.key
+            && self.settings.iter().any(|setting| definition.entry(&setting.key).is_some())
+    }
+}
+
+/// Returns the first non-empty value of a setting whose key starts with `prefix`.
+fn configured_value(settings: &[SettingView], prefix: &str) -> Option<String> {
+    settings
+        .iter()
+        .find(|setting| !setting.value.is_empty() && setting.key.starts_with(prefix))
+        .map(|setting| setting.value.clone())
 }
 
 impl Show for SettingsView {
     fn text_output(&self) -> TextOutput {
-        // A table has no value of its own, and its entries follow it.
-        let has_entries = |table: &SettingView| {
-            let definition =
-                SettingDefinition::of(&table.key).filter(|definition| definition.name == table.key);
-            definition.is_some_and(|definition| {
-                self.settings.iter().any(|setting| definition.entry(&setting.key).is_some())
-            })
-        };
-        let rows = self.settings.iter().filter(|setting| !has_entries(setting));
-        let rows = rows.map(|setting| {
-            [setting.key.clone(), dash(&setting.default_value), dash(&setting.value)]
-        });
+        // Omit the row of a table that has entries: the table has no value of its own, and each
+        // entry has a row.
+        let rows =
+            self.settings.iter().filter(|setting| !self.has_entries(setting)).map(|setting| {
+                [setting.key.clone(), dash(&setting.default_value), dash(&setting.value)]
+            });
 
         let output = TextOutput::new().table(["setting", "default", "value"], rows);
 

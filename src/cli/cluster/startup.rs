@@ -42,8 +42,9 @@ where
     }
 }
 
-/// An unknown outcome is not retried: a later refusal would hide it, and the operator might then
-/// discard a root key that the cluster needs.
+/// Returns true if the initialisation may be repeated. An attempt with an unknown outcome is not
+/// repeated, because it may have succeeded. The refusal of a later attempt would hide that success,
+/// and the operator might then discard a root key that the cluster needs.
 fn can_retry(error: &ClientError) -> bool {
     error.has_reason(ErrorReason::NodeNotReady) && !error.outcome_unknown()
 }

@@ -4,20 +4,24 @@
 use holdfast_client::StatusSurvey;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Format};
-use holdfast_client::views::{FaultView, StatusView};
+use holdfast_client::views::StatusView;
 
 use crate::Context;
 
-/// Prints the status. With `safe_to_stop`, only what forbids stopping a server is an error.
+/// Prints the status. With `safe_to_stop`, a fault that needs attention is an error only if it
+/// makes stopping a server unsafe.
 pub(super) async fn run(context: &Context, safe_to_stop: bool) -> CommandResult {
-    let status = StatusView::from(StatusSurvey::collect(context.connection.options()?).await?);
+    let survey = StatusSurvey::collect(context.connection.options()?).await?;
+    let status = StatusView::from(survey);
     context.printer.print(&status)?;
 
     let is_json = context.printer.format() == Format::Json;
     if !is_json {
         for fault in &status.faults {
             context.printer.progress("");
-            fault.lines().iter().for_each(|line| context.printer.progress(line));
+            for line in &fault.lines() {
+                context.printer.progress(line);
+            }
         }
     }
 
@@ -29,13 +33,16 @@ pub(super) async fn run(context: &Context, safe_to_stop: bool) -> CommandResult 
         exit => (exit, "the cluster needs attention"),
     };
 
-    let is_reason = |fault: &&FaultView| {
-        if safe_to_stop { fault.forbids_stop } else { fault.needs_attention() }
-    };
-    // With JSON, the error is all that appears on standard error, so it has the whole text.
-    let describe =
-        |fault: &FaultView| if is_json { fault.lines().concat() } else { fault.kind.clone() };
+    let mut reasons = Vec::new();
+    for fault in &status.faults {
+        let is_reason = if safe_to_stop { fault.forbids_stop } else { fault.needs_attention() };
+        if is_reason {
+            // With JSON output, the faults were not printed to standard error above, so the error
+            // message includes their whole text.
+            let reason = if is_json { fault.lines().concat() } else { fault.kind.clone() };
+            reasons.push(reason);
+        }
+    }
 
-    let reasons: Vec<_> = status.faults.iter().filter(is_reason).map(describe).collect();
     Err(CliError::new(exit, format!("{verdict}: {}", reasons.join("; "))))
 }

@@ -134,16 +134,18 @@ struct ReportedView {
 
 impl Show for ReportedView {
     fn text_output(&self) -> TextOutput {
-        let output =
-            TextOutput::new().line(format!("the report is stored at log index {}", self.index));
-        self.rotation_due_volume_ids.iter().fold(output, |output, volume| {
-            output.line(format!("rotate the key of volume {volume}"))
-        })
+        let rotations = self
+            .rotation_due_volume_ids
+            .iter()
+            .map(|volume| format!("rotate the key of volume {volume}"));
+        TextOutput::new()
+            .line(format!("the report is stored at log index {}", self.index))
+            .lines(rotations)
     }
 }
 
 pub(crate) async fn run(context: &Context, args: ReportArgs) -> CommandResult {
-    let report = message(args)?;
+    let report = build_request(args)?;
     let answer = context.connection.client()?.report_compliance(report).await?;
 
     context.printer.print(&ReportedView {
@@ -153,7 +155,7 @@ pub(crate) async fn run(context: &Context, args: ReportArgs) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-fn message(args: ReportArgs) -> Result<v1::ReportComplianceRequest, CliError> {
+fn build_request(args: ReportArgs) -> Result<v1::ReportComplianceRequest, CliError> {
     let report = match args.file {
         Some(path) => {
             let text = text::read(&path, MAX_REPORT_BYTES)
@@ -162,18 +164,23 @@ fn message(args: ReportArgs) -> Result<v1::ReportComplianceRequest, CliError> {
                 .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?
         }
         None => {
-            let encryption = match args.not_encrypted {
-                true => FileEncryption::NotEncrypted,
-                false => FileEncryption::Encrypted,
+            let encryption = if args.not_encrypted {
+                FileEncryption::NotEncrypted
+            } else {
+                FileEncryption::Encrypted
             };
-            let volume = |volume_id| FileVolume {
-                volume_id,
-                volume_kind: FileKind::OperatingSystem,
-                mount_point: String::new(),
-                encryption_state: encryption,
-                protection_on: !args.not_encrypted,
-                cipher: String::new(),
-            };
+            let volumes = args
+                .volumes
+                .into_iter()
+                .map(|volume_id| FileVolume {
+                    volume_id,
+                    volume_kind: FileKind::OperatingSystem,
+                    mount_point: String::new(),
+                    encryption_state: encryption,
+                    protection_on: !args.not_encrypted,
+                    cipher: String::new(),
+                })
+                .collect();
 
             FileReport {
                 device_id: args.device.ok_or_else(|| CliError::usage("give --device or --file"))?,
@@ -183,12 +190,16 @@ fn message(args: ReportArgs) -> Result<v1::ReportComplianceRequest, CliError> {
                 model: String::new(),
                 serial_number: String::new(),
                 users: args.users,
-                volumes: args.volumes.into_iter().map(volume).collect(),
+                volumes,
             }
         }
     };
 
-    let users = report.users.iter().map(|user| user.parse().map(|user| wire::user(&user)));
+    let users = report
+        .users
+        .iter()
+        .map(|user| user.parse().map(|user| wire::user(&user)))
+        .collect::<Result<_, _>>()?;
     Ok(v1::ReportComplianceRequest {
         request_id: String::new(),
         device_id: report.device_id.to_string(),
@@ -198,7 +209,7 @@ fn message(args: ReportArgs) -> Result<v1::ReportComplianceRequest, CliError> {
         agent_version: String::new(),
         model: report.model,
         serial_number: report.serial_number,
-        users: users.collect::<Result<_, _>>()?,
+        users,
         volumes: report.volumes.into_iter().map(Into::into).collect(),
         ..Default::default()
     })

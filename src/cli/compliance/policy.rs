@@ -19,6 +19,9 @@ use crate::devices::named::{self, NamedDevice};
 /// The note shown with a policy that the server has filtered for a caller who is limited to groups.
 const FILTERED: &str = "Rules of groups outside your grants are not shown.";
 
+/// The version of the default policy, which applies until a policy is set.
+const DEFAULT_POLICY_VERSION: u64 = 0;
+
 /// Subcommands of `holdfast policy`.
 #[derive(Debug, clap::Subcommand)]
 pub enum PolicyCommand {
@@ -67,43 +70,49 @@ async fn execute(context: &Context, command: PolicyCommand) -> CommandResult {
 
     match command {
         PolicyCommand::Show => {
-            context.printer.print(&PolicyView::from(current_policy(&client).await?))?
+            let policy = current_policy(&client).await?;
+            context.printer.print(&PolicyView::from(policy))?;
         }
         PolicyCommand::Set { file, dry_run: true } => {
-            context
-                .printer
-                .print(&dry_run(read(&file)?, |request| summary(&client, request)).await?)?;
+            let view =
+                dry_run(read_policy_file(&file)?, |request| count_by_status(&client, request))
+                    .await?;
+            context.printer.print(&view)?;
         }
         PolicyCommand::Set { file, dry_run: false } => {
-            let text = read(&file)?;
-            let replaces = current_policy(&client).await?.version;
-            let changed = client.set_compliance_policy(replaces, &text).await?;
+            let text = read_policy_file(&file)?;
+            let current_version = current_policy(&client).await?.version;
+            let changed = client.set_compliance_policy(current_version, &text).await?;
 
-            let version = replaces + u64::from(changed);
+            let version = current_version + u64::from(changed);
             let description = format!("version {version} of the policy is in force");
             context.printer.print(&ChangedView { what: description, changed })?;
         }
         PolicyCommand::Diff { one, other } => {
-            let first = named_text(&client, &one).await?;
+            let first = load_policy_text(&client, &one).await?;
             let (from, to) = match other {
-                Some(other) => (first, named_text(&client, &other).await?),
+                Some(other) => (first, load_policy_text(&client, &other).await?),
                 None => (current_policy(&client).await?.policy, first),
             };
-            context.printer.print(&DiffView::between(&rules(&from)?, &rules(&to)?))?;
+            context.printer.print(&DiffView::between(&parse_rules(&from)?, &parse_rules(&to)?))?;
         }
         PolicyCommand::History => {
-            let versions = client.compliance_policies(false).await?;
+            let latest_only = false;
+            let versions = client.compliance_policies(latest_only).await?;
             let mut versions: Vec<_> = versions.into_iter().map(PolicyView::from).collect();
             context.add_names(&client, versions.iter_mut().map(|policy| &mut policy.set_by)).await;
             context.printer.print(&HistoryView { versions })?;
         }
         PolicyCommand::Test { device } => {
-            let answer = client.device(device.id_to_read(context, &client).await?, false).await?;
-            let no_device = || CliError::failed("the server's answer holds no device");
-            let device = answer.device.ok_or_else(no_device)?;
+            let id = device.id_to_read(context, &client).await?;
+            let stale = false;
+            let answer = client.device(id, stale).await?;
+            let device = answer
+                .device
+                .ok_or_else(|| CliError::failed("the server's answer holds no device"))?;
 
-            let groups = device.groups.iter().filter_map(|group| group.parse().ok());
-            let groups: BTreeSet<_> = groups.collect();
+            let groups: BTreeSet<_> =
+                device.groups.iter().filter_map(|group| group.parse().ok()).collect();
             let policy = current_policy(&client).await?;
             let applicable = CompliancePolicy::parse(&policy.policy)?.for_groups(&groups);
 
@@ -121,7 +130,8 @@ async fn execute(context: &Context, command: PolicyCommand) -> CommandResult {
 
 /// Returns the current policy, or the default policy if none has been set.
 async fn current_policy(client: &Client) -> Result<v1::CompliancePolicy, CliError> {
-    let newest = client.compliance_policies(true).await?.pop();
+    let latest_only = true;
+    let newest = client.compliance_policies(latest_only).await?.pop();
     Ok(newest.unwrap_or_else(|| v1::CompliancePolicy {
         policy: CompliancePolicy::built_in().to_string(),
         ..Default::default()
@@ -129,7 +139,10 @@ async fn current_policy(client: &Client) -> Result<v1::CompliancePolicy, CliErro
 }
 
 /// Returns the number of devices per compliance status, among those that `request` selects.
-async fn summary(client: &Client, request: v1::RunReportRequest) -> Result<Counts, CliError> {
+async fn count_by_status(
+    client: &Client,
+    request: v1::RunReportRequest,
+) -> Result<Counts, CliError> {
     let report = Report::EnterpriseCompliance.name().to_owned();
     let request = v1::RunReportRequest { report, ..request };
     Ok(compliance_counts(&client.report(&request).await?.head)?)
@@ -137,33 +150,35 @@ async fn summary(client: &Client, request: v1::RunReportRequest) -> Result<Count
 
 /// Returns the text of the compliance policy that `name` refers to: a stored version number or a
 /// file path.
-async fn named_text(client: &Client, name: &str) -> Result<String, CliError> {
-    let Ok(version) = name.parse::<u64>() else { return read(Path::new(name)) };
+async fn load_policy_text(client: &Client, name: &str) -> Result<String, CliError> {
+    let Ok(version) = name.parse::<u64>() else { return read_policy_file(Path::new(name)) };
 
-    let versions = client.compliance_policies(false).await?;
-    let policy = versions.into_iter().find(|policy| policy.version == version);
-    let missing = || {
+    let latest_only = false;
+    let versions = client.compliance_policies(latest_only).await?;
+    let Some(policy) = versions.into_iter().find(|policy| policy.version == version) else {
         let message =
             format!("there is no version {version} of the policy (holdfast policy history)");
-        CliError::new(Exit::NotFound, message)
+        return Err(CliError::new(Exit::NotFound, message));
     };
-    Ok(policy.ok_or_else(missing)?.policy)
+    Ok(policy.policy)
 }
 
-fn read(path: &Path) -> Result<String, CliError> {
+fn read_policy_file(path: &Path) -> Result<String, CliError> {
     text::read(path, limits::MAX_POLICY_BYTES as u64)
         .map(|text| text.to_string())
         .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
 }
 
 /// Returns all rules of a policy, keyed by section and name.
-fn rules(text: &str) -> Result<BTreeMap<String, String>, CliError> {
+fn parse_rules(text: &str) -> Result<BTreeMap<String, String>, CliError> {
     let policy = CompliancePolicy::parse(text)?;
-    let named_rules = policy.sections().flat_map(|(section, rules)| {
-        let entries = rules.entries().into_iter();
-        entries.map(move |(key, value)| (format!("{section}.{key}"), value))
-    });
-    Ok(named_rules.collect())
+    let mut named_rules = BTreeMap::new();
+    for (section, rules) in policy.sections() {
+        for (key, value) in rules.entries() {
+            named_rules.insert(format!("{section}.{key}"), value);
+        }
+    }
+    Ok(named_rules)
 }
 
 #[derive(Serialize)]
@@ -189,7 +204,7 @@ impl Show for PolicyView {
     /// Renders the policy in a form that `policy set` accepts.
     fn text_output(&self) -> TextOutput {
         let head = match self.version {
-            0 => "# No policy has been set. This default applies:".to_owned(),
+            DEFAULT_POLICY_VERSION => "# No policy has been set. This default applies:".to_owned(),
             version => {
                 format!("# Version {version}, set by {} at {}", self.set_by, time(self.set_at_ms))
             }
@@ -233,16 +248,16 @@ impl DiffView {
         let value_in =
             |rules: &BTreeMap<String, String>, key| rules.get(key).cloned().unwrap_or_default();
 
-        let differences = keys.into_iter().map(|key| Difference {
-            rule: key.clone(),
-            from: value_in(from, key),
-            to: value_in(to, key),
-        });
-        Self {
-            differences: differences
-                .filter(|difference| difference.from != difference.to)
-                .collect(),
-        }
+        let differences = keys
+            .into_iter()
+            .map(|key| Difference {
+                rule: key.clone(),
+                from: value_in(from, key),
+                to: value_in(to, key),
+            })
+            .filter(|difference| difference.from != difference.to)
+            .collect();
+        Self { differences }
     }
 }
 
@@ -252,16 +267,16 @@ impl Show for DiffView {
             return TextOutput::new().line("both have the same rules");
         }
 
-        self.differences.iter().fold(TextOutput::new(), |output, difference| {
-            let output = match difference.from.as_str() {
-                "" => output,
-                from => output.line(format!("- {} = {from}", difference.rule)),
-            };
-            match difference.to.as_str() {
-                "" => output,
-                to => output.line(format!("+ {} = {to}", difference.rule)),
+        let mut output = TextOutput::new();
+        for Difference { rule, from, to } in &self.differences {
+            if !from.is_empty() {
+                output = output.line(format!("- {rule} = {from}"));
             }
-        })
+            if !to.is_empty() {
+                output = output.line(format!("+ {rule} = {to}"));
+            }
+        }
+        output
     }
 }
 
@@ -277,17 +292,20 @@ struct TestView {
 
 impl Show for TestView {
     fn text_output(&self) -> TextOutput {
-        let rules = self.rules.iter().map(|(key, value)| format!("{key} = {value}"));
-        let rules = match self.rules.len() {
-            0 => "none".to_owned(),
-            _ => rules.collect::<Vec<_>>().join(", "),
-        };
+        let rules: Vec<_> =
+            self.rules.iter().map(|(key, value)| format!("{key} = {value}")).collect();
+        let rules = if rules.is_empty() { "none".to_owned() } else { rules.join(", ") };
 
-        let output = TextOutput::new()
+        let mut output = TextOutput::new()
             .line(self.device.compliance_in_words())
             .line(format!("Version {} of the policy requires: {rules}", self.policy_version));
-        let output = if self.filtered { output.line(FILTERED) } else { output };
-        self.device.volume_summaries().into_iter().fold(output, TextOutput::line)
+        if self.filtered {
+            output = output.line(FILTERED);
+        }
+        for summary in self.device.volume_summaries() {
+            output = output.line(summary);
+        }
+        output
     }
 }
 
@@ -297,8 +315,8 @@ mod tests {
 
     #[test]
     fn a_difference_names_the_rule_and_both_values() {
-        let old = rules("[all]\ncipher = \"aes-128\"\ngrace_days = 7\n").unwrap();
-        let new = rules(
+        let old = parse_rules("[all]\ncipher = \"aes-128\"\ngrace_days = 7\n").unwrap();
+        let new = parse_rules(
             "# Stricter.\n[all]\ngrace_days = 7\ncipher = \
              \"aes-256\"\n[groups.lab]\ntpm = \"required\"",
         )

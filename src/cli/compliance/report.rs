@@ -164,7 +164,7 @@ enum Sort {
 }
 
 impl DeviceArgs {
-    fn request(self, report: Report) -> v1::RunReportRequest {
+    fn into_request(self, report: Report) -> v1::RunReportRequest {
         let args = self;
         let status = args.status.map(|status| mirror!(status, Status => v1::ComplianceStatus));
         let order = match args.sort {
@@ -226,13 +226,17 @@ async fn execute(context: &Context, command: ReportCommand) -> CommandResult {
         ReportCommand::Export(args) => return export::run(context, args).await,
     };
 
-    run_report(context, args.request(report)).await
+    run_report(context, args.into_request(report)).await
 }
 
 async fn run_report(context: &Context, request: v1::RunReportRequest) -> CommandResult {
     let request = v1::RunReportRequest { csv: context.printer.format() == Format::Csv, ..request };
-    let report = context.connection.client()?.report(&request).await;
-    let report = report.map_err(|error| with_stale_hint(error, request.stale))?;
+    let report = context
+        .connection
+        .client()?
+        .report(&request)
+        .await
+        .map_err(|error| with_stale_hint(error, request.stale))?;
 
     let heading = report_heading(&report.head);
     show(context, report, heading).await
@@ -242,7 +246,8 @@ async fn show(context: &Context, report: ReportStream, heading: String) -> Comma
     match context.printer.format() {
         Format::Csv => write_csv(context, report, heading).await?,
         Format::Table | Format::Json => {
-            context.printer.print(&read(report, heading).await?)?;
+            let view = read(report, heading).await?;
+            context.printer.print(&view)?;
         }
     }
     Ok(Exit::Ok)
@@ -265,9 +270,9 @@ async fn write_csv(
     heading: String,
 ) -> Result<(), CliError> {
     context.printer.progress(heading);
-    context.printer.raw(&report.head.csv)?;
+    context.printer.print_raw(&report.head.csv)?;
     while let Some(part) = report.next().await? {
-        context.printer.raw(&part.csv)?;
+        context.printer.print_raw(&part.csv)?;
     }
     Ok(())
 }

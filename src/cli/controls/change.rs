@@ -32,6 +32,13 @@ pub struct ChangeArgs {
     numbers: Vec<u64>,
 }
 
+/// What an administrator decides about a pending change.
+#[derive(Clone, Copy)]
+enum Decision {
+    Approve,
+    Cancel,
+}
+
 pub(super) async fn run(context: &Context, command: ChangeCommand) -> CommandResult {
     let client = context.connection.client()?;
     let is_approval = matches!(command, ChangeCommand::Approve(_));
@@ -40,15 +47,13 @@ pub(super) async fn run(context: &Context, command: ChangeCommand) -> CommandRes
         ChangeCommand::List => {
             let mut changes = Vec::new();
             for change in client.pending_changes().await? {
-                changes.push(ChangeView::new(
-                    with_preview(&client, change).await,
-                    ChangeState::Pending,
-                ));
+                let change = with_preview(&client, change).await;
+                changes.push(ChangeView::new(change, ChangeState::Pending));
             }
             changes
         }
-        ChangeCommand::Approve(args) => decide(&client, &args.numbers, true).await?,
-        ChangeCommand::Cancel(args) => decide(&client, &args.numbers, false).await?,
+        ChangeCommand::Approve(args) => decide(&client, &args.numbers, Decision::Approve).await?,
+        ChangeCommand::Cancel(args) => decide(&client, &args.numbers, Decision::Cancel).await?,
     };
 
     context.add_names(&client, changes.iter_mut().map(|change| &mut change.proposed_by)).await;
@@ -60,19 +65,13 @@ pub(super) async fn run(context: &Context, command: ChangeCommand) -> CommandRes
     Ok(Exit::Ok)
 }
 
-/// Adds the audit records that an erasure would change to the details of its pending change. A
-/// failure is shown in their place, so that the other changes can still be reviewed.
+/// If the pending change is an erasure, adds notes on the audit records that it would change. If
+/// the records cannot be counted, adds the error as a note instead of failing, so that the other
+/// changes can still be reviewed.
 async fn with_preview(client: &Client, mut change: v1::PendingChange) -> v1::PendingChange {
     if change.is_erasure {
-        let line = |count: v1::ErasureCount| {
-            let v1::ErasureCount { action, callers, subjects, kept } = count;
-            format!(
-                "{action} records: erases the caller of {callers} and the subject of {subjects}, \
-                 keeps the name in {kept}"
-            )
-        };
         match client.preview_erasure(change.change_id).await {
-            Ok(counts) => change.notes.extend(counts.into_iter().map(line)),
+            Ok(counts) => change.notes.extend(counts.into_iter().map(describe_erasure_count)),
             Err(error) => change.notes.push(format!("THE RECORDS COULD NOT BE COUNTED: {error}")),
         }
     }
@@ -80,21 +79,33 @@ async fn with_preview(client: &Client, mut change: v1::PendingChange) -> v1::Pen
     change
 }
 
+/// Describes what an erasure does to the audit records of one action.
+fn describe_erasure_count(count: v1::ErasureCount) -> String {
+    let v1::ErasureCount { action, callers, subjects, kept } = count;
+    format!(
+        "{action} records: erases the caller of {callers} and the subject of {subjects}, keeps the \
+         name in {kept}"
+    )
+}
+
 /// Approves or cancels the given pending changes in order. The output repeats each change's
 /// summary, so that a mistyped number is noticed.
 async fn decide(
     client: &Client,
     numbers: &[u64],
-    approve: bool,
+    decision: Decision,
 ) -> Result<Vec<ChangeView>, CliError> {
     let pending = client.pending_changes().await?;
-    let state = if approve { ChangeState::Applied } else { ChangeState::Cancelled };
+    let state = match decision {
+        Decision::Approve => ChangeState::Applied,
+        Decision::Cancel => ChangeState::Cancelled,
+    };
 
-    let mut decided = Vec::new();
+    let mut views = Vec::new();
     for (decided_count, number) in numbers.iter().enumerate() {
-        let answer = match approve {
-            true => client.approve_change(*number).await,
-            false => client.cancel_change(*number).await.map(|()| None),
+        let answer = match decision {
+            Decision::Approve => client.approve_change(*number).await,
+            Decision::Cancel => client.cancel_change(*number).await.map(|()| None),
         };
         let waits_until = answer.map_err(|error| {
             let mut error = CliError::from(error).about(&format!("change {number}"));
@@ -107,10 +118,12 @@ async fn decide(
             error
         })?;
 
-        let change = pending.iter().find(|change| change.change_id == *number).cloned();
-        let unlisted = || v1::PendingChange { change_id: *number, ..Default::default() };
-        let change = change.unwrap_or_else(unlisted);
-        decided.push(match waits_until {
+        let change = pending
+            .iter()
+            .find(|change| change.change_id == *number)
+            .cloned()
+            .unwrap_or_else(|| v1::PendingChange { change_id: *number, ..Default::default() });
+        views.push(match waits_until {
             Some(effective_at_ms) => {
                 let waiting =
                     v1::PendingChange { effective_at_ms, needs_approval: false, ..change };
@@ -120,7 +133,7 @@ async fn decide(
         });
     }
 
-    Ok(decided)
+    Ok(views)
 }
 
 #[derive(Debug, Serialize)]
@@ -152,17 +165,17 @@ struct ChangeView {
     /// When the change takes effect, in milliseconds since the Unix epoch; `None` unless it is
     /// pending.
     effective_at_ms: Option<u64>,
-    /// Whether only an approval applies the change, so that it expires at that time instead.
+    /// Whether the change takes effect only through an approval. If so, `effective_at_ms` is the
+    /// time at which the proposal expires.
     needs_approval: bool,
 }
 
 impl ChangeView {
     fn new(change: v1::PendingChange, state: ChangeState) -> Self {
-        let setting = |setting: &v1::ProposedSetting| {
-            Wording::default().setting(&setting.key, &setting.value, setting.proposed.as_deref())
-        };
         let warnings = change.warnings.iter().map(|warning| format!("WARNING: {warning}"));
-        let settings = change.settings.iter().map(setting);
+        let settings = change.settings.iter().map(|setting| {
+            Wording::default().setting(&setting.key, &setting.value, setting.proposed.as_deref())
+        });
         let details = warnings.chain(change.notes).chain(settings).collect();
 
         Self {
@@ -187,8 +200,10 @@ impl Show for ChangesView {
 
         let rows = self.changes.iter().map(|change| {
             let state = match change.effective_at_ms {
-                Some(at) if change.needs_approval => format!("needs approval by {}", time(at)),
-                Some(at) => format!("pending until {}", time(at)),
+                Some(time_ms) if change.needs_approval => {
+                    format!("needs approval by {}", time(time_ms))
+                }
+                Some(time_ms) => format!("pending until {}", time(time_ms)),
                 None => change.state.to_string(),
             };
             [

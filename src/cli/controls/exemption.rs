@@ -98,7 +98,7 @@ impl SubjectArgs {
         let (name, subject) = match (self.user, device, self.volume) {
             (Some(user), ..) => (user.to_string(), ExemptionSubject::User(user)),
             (None, Some(device), Some(volume)) => {
-                let volume = volume_id(client, device, &volume).await?;
+                let volume = resolve_volume_id(client, device, &volume).await?;
                 (format!("volume {volume} of device {device}"), ExemptionSubject::Volume(volume))
             }
             (None, Some(device), None) => (format!("device {device}"), ExemptionSubject::Device),
@@ -108,21 +108,28 @@ impl SubjectArgs {
     }
 }
 
-/// Returns the id of a volume, given as an id or as its place in the device's last report.
-async fn volume_id(client: &Client, device: DeviceId, text: &str) -> Result<VolumeId, CliError> {
+/// Returns the id of a volume. `text` is the id itself, or a mount point or drive letter in the
+/// device's last report.
+async fn resolve_volume_id(
+    client: &Client,
+    device: DeviceId,
+    text: &str,
+) -> Result<VolumeId, CliError> {
     if let Ok(id) = guid::<VolumeId>(text) {
         return Ok(id);
     }
 
-    let known = client.device(device, false).await?.device.unwrap_or_default();
-    let is_match = |report: &&v1::VolumeCompliance| {
-        let at = report.mount_point.trim_end_matches('\\');
-        at == text || (at.ends_with(':') && at.eq_ignore_ascii_case(text.trim_end_matches('\\')))
-    };
-    let present = known.volumes.iter().filter(|volume| !volume.gone);
-    let matching = present.filter_map(|volume| volume.compliance.as_ref()).filter(is_match);
+    let stale = false;
+    let record = client.device(device, stale).await?.device.unwrap_or_default();
+    let matching_reports: Vec<_> = record
+        .volumes
+        .iter()
+        .filter(|volume| !volume.gone)
+        .filter_map(|volume| volume.compliance.as_ref())
+        .filter(|report| is_mounted_at(report, text))
+        .collect();
 
-    match matching.collect::<Vec<_>>().as_slice() {
+    match matching_reports.as_slice() {
         [report] => Ok(report.volume_id.parse::<VolumeId>()?),
         [] => {
             let message = format!(
@@ -137,6 +144,14 @@ async fn volume_id(client: &Client, device: DeviceId, text: &str) -> Result<Volu
             Err(CliError::new(Exit::Conflict, message))
         }
     }
+}
+
+/// Returns whether `place` is the mount point or the drive letter of the volume.
+fn is_mounted_at(report: &v1::VolumeCompliance, place: &str) -> bool {
+    let mount_point = report.mount_point.trim_end_matches('\\');
+    let is_same_drive = mount_point.ends_with(':')
+        && mount_point.eq_ignore_ascii_case(place.trim_end_matches('\\'));
+    mount_point == place || is_same_drive
 }
 
 pub(super) async fn run(context: &Context, command: ExemptionCommand) -> CommandResult {
@@ -162,8 +177,8 @@ pub(super) async fn run(context: &Context, command: ExemptionCommand) -> Command
             context.printer.print(&ChangedView { what: description, changed: true })?;
         }
         ExemptionCommand::List => {
-            let exemptions = client.exemptions().await?;
-            let mut exemptions: Vec<_> = exemptions.into_iter().map(ExemptionView::from).collect();
+            let mut exemptions: Vec<_> =
+                client.exemptions().await?.into_iter().map(ExemptionView::from).collect();
             context.add_names(&client, exemptions.iter_mut().map(|entry| &mut entry.by)).await;
             context.printer.print(&ExemptionsView { exemptions })?;
         }
@@ -195,12 +210,15 @@ struct ExemptionView {
 
 impl From<v1::Exemption> for ExemptionView {
     fn from(exemption: v1::Exemption) -> Self {
-        let state = match exemption.state() {
-            _ if exemption.until_ms <= SystemClock.now().as_millis() => "over",
-            v1::ExemptionState::Requested => "requested",
-            v1::ExemptionState::Approved => "approved",
-            v1::ExemptionState::Refused => "refused",
-            v1::ExemptionState::Unspecified => "unknown",
+        let state = if exemption.until_ms <= SystemClock.now().as_millis() {
+            "over"
+        } else {
+            match exemption.state() {
+                v1::ExemptionState::Requested => "requested",
+                v1::ExemptionState::Approved => "approved",
+                v1::ExemptionState::Refused => "refused",
+                v1::ExemptionState::Unspecified => "unknown",
+            }
         };
 
         Self {

@@ -37,12 +37,12 @@ impl Show for RevocationView {
             return output.line(format!("there was nothing to revoke for device {device}"));
         }
 
-        let binding = self.binding_id.as_ref().map(|id| format!("binding {id}"));
+        let bindings = match &self.binding_id {
+            Some(id) => format!("binding {id}"),
+            None => "all bindings".to_owned(),
+        };
         output
-            .line(format!(
-                "revoked {} of device {device}",
-                binding.as_deref().unwrap_or("all bindings")
-            ))
+            .line(format!("revoked {bindings} of device {device}"))
             .line("A running agent creates a new binding while the device may use network unlock.")
     }
 }
@@ -65,10 +65,13 @@ pub(super) async fn revoke(context: &Context, args: RevokeArgs) -> CommandResult
 
 /// Prints what a change of the device's state means for its bindings, if it has any.
 pub(super) async fn print_notes(context: &Context, client: &Client, device: DeviceId) {
-    match client.device(device, false).await {
+    let stale = false;
+    match client.device(device, stale).await {
         Ok(response) => {
-            let unlock = response.network_unlock.filter(|unlock| !unlock.bindings.is_empty());
-            if let Some(unlock) = unlock.filter(|unlock| !unlock.notes.is_empty()) {
+            if let Some(unlock) = response.network_unlock
+                && !unlock.bindings.is_empty()
+                && !unlock.notes.is_empty()
+            {
                 context.printer.progress(format!("Network unlock: {}", unlock.notes.join("\n")));
             }
         }

@@ -74,51 +74,59 @@ pub(super) async fn register(context: &Context, args: RegisterArgs) -> CommandRe
 pub(super) async fn run(context: &Context, args: &EnrolArgs) -> CommandResult {
     let token = SetupFile::read_private(&args.token_file)?.token;
     let client = Client::open(context.connection.anonymous_options()?)?;
-    let target = CertificateTarget::prepare(&args.out, pending_device(&args.out, token.id())?)?;
+    let device = prepare_device_key(&args.out, token.id())?;
+    let target = CertificateTarget::prepare(&args.out, device)?;
 
     let issued =
         client.enrol(&token, args.firmware_uuid, &target.key).await.map_err(with_retry_hint)?;
-    finish(context, target, issued)
+    save_certificate(context, target, issued)
 }
 
-/// Returns the id that an enrolment with this token is going to get, and saves its key in `out`.
-/// The key of an interrupted attempt is used again, so that it creates no second device.
-fn pending_device(out: &Path, token: TokenId) -> Result<DeviceId, CliError> {
+/// Generates a private key, saves it in `out`, and returns the device id that an enrolment with
+/// this token and key will get. If `out` has the key of an interrupted attempt, that key is used
+/// instead, so that the retry does not create a second device.
+fn prepare_device_key(out: &Path, token: TokenId) -> Result<DeviceId, CliError> {
     create_private_dir(out)?;
 
-    let id_and_path = |key: &DeviceKey| {
-        let device = DeviceId::assigned(token, key.public_key());
-        (device, out.join(format!("agent-{device}.key")))
-    };
+    let read_error = |error| CliError::failed(format!("{}: {error}", out.display()));
+    for entry in std::fs::read_dir(out).map_err(read_error)? {
+        let path = entry.map_err(read_error)?.path();
 
-    let unreadable = |error| CliError::failed(format!("{}: {error}", out.display()));
-    for entry in std::fs::read_dir(out).map_err(unreadable)? {
-        let path = entry.map_err(unreadable)?.path();
+        // An interrupted attempt has left a key without a certificate. The key belongs to this
+        // token if its file name has the device id that the token and the key yield.
         if path.extension().is_some_and(|kind| kind == "key")
             && !path.with_extension("pem").exists()
             && let Ok(key) = DeviceKey::from_pem(read_private(&path)?.as_bytes())
-            && id_and_path(&key).1 == path
         {
-            return Ok(id_and_path(&key).0);
+            let device = DeviceId::assigned(token, key.public_key());
+            if key_path(out, device) == path {
+                return Ok(device);
+            }
         }
     }
 
     let key = DeviceKey::generate().map_err(|error| CliError::failed(error.to_string()))?;
-    let (device, path) = id_and_path(&key);
-    write_private(&path, key.expose_pem().as_bytes())?;
+    let device = DeviceId::assigned(token, key.public_key());
+    write_private(&key_path(out, device), key.expose_pem().as_bytes())?;
     Ok(device)
+}
+
+/// Returns the path of a device's private key in the directory `out`.
+fn key_path(out: &Path, device: DeviceId) -> PathBuf {
+    out.join(format!("agent-{device}.key"))
 }
 
 pub(crate) async fn renew(context: &Context, out: &Path) -> CommandResult {
     let options = context.connection.options()?;
-    let files = options.identity.clone();
-    let files = files.ok_or_else(|| CliError::usage("give --cert and --key"))?;
+    let files = options.identity.clone().ok_or_else(|| CliError::usage("give --cert and --key"))?;
     let identity = Identity::load(&files.cert, &files.key)
         .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
     let device = device_of(identity.leaf())?;
-    let old_fingerprint = identity.chain().first().map(|der| Fingerprint::of(der));
-    let old_fingerprint =
-        old_fingerprint.ok_or_else(|| CliError::usage("--cert holds no certificate"))?;
+    let old_fingerprint = identity
+        .chain()
+        .first()
+        .map(|der| Fingerprint::of(der))
+        .ok_or_else(|| CliError::usage("--cert holds no certificate"))?;
 
     let client = Client::open(options)?;
     let target = CertificateTarget::prepare(out, device)?;
@@ -126,26 +134,27 @@ pub(crate) async fn renew(context: &Context, out: &Path) -> CommandResult {
     let issued = client
         .renew_certificate(device, old_fingerprint, &target.key)
         .await
-        .map_err(with_retry_hint);
-    let issued = issued.map_err(|mut error| {
-        if error.has_reason(ErrorReason::RenewalTooEarly) {
-            error.add_advice(format!(
-                "from {} on",
-                time(identity.leaf().renewable_from().as_millis())
-            ));
-        }
-        error
-    })?;
+        .map_err(with_retry_hint)
+        .map_err(|mut error| {
+            if error.has_reason(ErrorReason::RenewalTooEarly) {
+                error.add_advice(format!(
+                    "from {} on",
+                    time(identity.leaf().renewable_from().as_millis())
+                ));
+            }
+            error
+        })?;
 
-    finish(context, target, issued)
+    save_certificate(context, target, issued)
 }
 
 /// Adds a retry hint to the error of an enrolment or renewal whose outcome is unknown. A retry is
 /// safe, because it uses the saved private key.
 fn with_retry_hint(error: ClientError) -> CliError {
-    let unknown = matches!(error, ClientError::Unreachable { outcome_unknown: true, .. });
+    let is_outcome_unknown =
+        matches!(error, ClientError::Unreachable { outcome_unknown: true, .. });
     let mut error = CliError::from(error);
-    if unknown {
+    if is_outcome_unknown {
         let advice =
             "or just run the same command again: with the same key it gets the same certificate";
         error.add_advice(advice.to_owned());
@@ -176,7 +185,7 @@ impl CertificateTarget {
     fn prepare(out: &Path, device: DeviceId) -> Result<Self, CliError> {
         create_private_dir(out)?;
         let certificate = out.join(format!("agent-{device}.pem"));
-        let private_key = out.join(format!("agent-{device}.key"));
+        let private_key = key_path(out, device);
         refuse_existing(&certificate)?;
 
         let key = if private_key.exists() {
@@ -193,7 +202,11 @@ impl CertificateTarget {
     }
 }
 
-fn finish(context: &Context, target: CertificateTarget, issued: NewCertificate) -> CommandResult {
+fn save_certificate(
+    context: &Context,
+    target: CertificateTarget,
+    issued: NewCertificate,
+) -> CommandResult {
     let Some(first) = issued.chain.first() else {
         return Err(CliError::failed("the answer holds no certificate"));
     };

@@ -1,4 +1,5 @@
-//! `holdfast device dismiss-findings`: ends the findings that no report can end.
+//! `holdfast device dismiss-findings`: dismisses the findings that a later report of the agent
+//! cannot clear.
 
 use holdfast_client::console::{CommandResult, Exit, Show, TextOutput};
 use holdfast_core::domain::VolumeId;
@@ -33,13 +34,15 @@ struct DismissalView {
 impl Show for DismissalView {
     fn text_output(&self) -> TextOutput {
         let device = &self.device_id;
-        TextOutput::new().line(match self.changed {
-            true => format!("dismissed the findings of device {device} that its agent cannot see"),
-            false => format!(
+        let message = if self.changed {
+            format!("dismissed the findings of device {device} that its agent cannot see")
+        } else {
+            format!(
                 "device {device} has no finding that can be dismissed: one that its agent still \
-                 sees needs a repair or an exemption"
-            ),
-        })
+                         sees needs a repair or an exemption"
+            )
+        };
+        TextOutput::new().line(message)
     }
 }
 

@@ -54,16 +54,29 @@ pub struct GroupArgs {
     devices: Vec<NamedDevice>,
 }
 
+/// What a command does with the members of a group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MemberChange {
+    Add,
+    Remove,
+}
+
 pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResult {
     let client = context.connection.client()?;
 
     match command {
-        GroupCommand::Add(args) => return change(context, &client, args, true).await,
-        GroupCommand::Remove(args) => return change(context, &client, args, false).await,
+        GroupCommand::Add(args) => {
+            return change_members(context, &client, args, MemberChange::Add).await;
+        }
+        GroupCommand::Remove(args) => {
+            return change_members(context, &client, args, MemberChange::Remove).await;
+        }
         GroupCommand::Create { groups } => {
             let mut changed = false;
             for group in &groups {
-                changed |= client.create_group(group).await?;
+                if client.create_group(group).await? {
+                    changed = true;
+                }
             }
 
             let names: Vec<_> = groups.iter().map(GroupName::as_str).collect();
@@ -89,12 +102,14 @@ pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResu
 }
 
 /// Adds devices to a group or removes them, one at a time.
-async fn change(
+async fn change_members(
     context: &Context,
     client: &Client,
-    GroupArgs { group, devices }: GroupArgs,
-    into: bool,
+    args: GroupArgs,
+    change: MemberChange,
 ) -> CommandResult {
+    let GroupArgs { group, devices } = args;
+    let into = change == MemberChange::Add;
     let mut view = ChangesView { group: group.to_string(), into, devices: Vec::new() };
     let total = devices.len();
     // Resolve all names first, so that nothing is changed if one of them is unknown.
@@ -104,10 +119,9 @@ async fn change(
     }
 
     for device in ids {
-        let result = if into {
-            client.add_to_group(device, &group).await
-        } else {
-            client.remove_from_group(device, &group).await
+        let result = match change {
+            MemberChange::Add => client.add_to_group(device, &group).await,
+            MemberChange::Remove => client.remove_from_group(device, &group).await,
         };
 
         let (changed, pending) = match result {
@@ -126,7 +140,8 @@ async fn change(
     }
 
     context.printer.print(&view)?;
-    // Joining a group under dual control ends network unlock too.
+    // Warn after additions as well as removals, because joining a group under dual control also
+    // ends a device's network unlock.
     if view.devices.iter().any(|device| device.changed) {
         crate::warn_of_stranded_machines(context.printer, client).await;
     }
@@ -156,14 +171,15 @@ struct ChangeView {
 impl Show for ChangesView {
     fn text_output(&self) -> TextOutput {
         let verb = if self.into { "is" } else { "is not" };
-        self.devices.iter().fold(TextOutput::new(), |output, device| {
+        let lines = self.devices.iter().map(|device| {
             if let Some(pending) = &device.pending {
-                return output.line(format!("{}: {pending}", device.device_id));
+                return format!("{}: {pending}", device.device_id);
             }
 
             let note = if device.changed { "" } else { " (nothing changed)" };
-            output.line(format!("{} {verb} in the group {}{note}", device.device_id, self.group))
-        })
+            format!("{} {verb} in the group {}{note}", device.device_id, self.group)
+        });
+        TextOutput::new().lines(lines)
     }
 }
 

@@ -1,7 +1,7 @@
 //! `holdfast device merge` and `unmerge`: link two records of the same machine, and undo the link.
 //!
-//! Key ids are not secret and a device can report any name, so only a merge of two named records
-//! gives access to keys.
+//! Key ids are not secret, and a device can report any host name. An automatic match therefore
+//! gives no access to keys; only a merge in which an administrator names both records does.
 
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
 use holdfast_client::views::ChangedView;
@@ -75,9 +75,9 @@ pub(crate) async fn run(context: &Context, args: MergeArgs) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-pub(crate) async fn unmerge(context: &Context, UnmergeArgs { old }: UnmergeArgs) -> CommandResult {
+pub(crate) async fn unmerge(context: &Context, args: UnmergeArgs) -> CommandResult {
     let client = context.connection.client()?;
-    let (id, _) = old.resolve(&client, v1::NamePurpose::Unmerge).await?;
+    let id = args.old.resolve(&client, v1::NamePurpose::Unmerge).await?.id;
     client.unmerge_device(id).await?;
 
     let description = format!("the merge of device {id} is undone");
@@ -136,10 +136,12 @@ impl Show for MatchesView {
 async fn merge_imported(context: &Context, client: &Client, yes: bool) -> CommandResult {
     let mut devices = Vec::new();
     for name_match in client.host_name_matches().await? {
-        let (result, details) = match (name_match.ambiguous, yes) {
-            (true, _) => (MatchResult::Ambiguous, "ambiguous".to_owned()),
-            (false, false) => (MatchResult::Listed, "unambiguous".to_owned()),
-            (false, true) => merge_match(client, &name_match).await?,
+        let (result, details) = if name_match.ambiguous {
+            (MatchResult::Ambiguous, "ambiguous".to_owned())
+        } else if yes {
+            merge_match(client, &name_match).await?
+        } else {
+            (MatchResult::Listed, "unambiguous".to_owned())
         };
 
         let v1::HostNameMatch { imported_name, imported_id, host_name, device_id, .. } = name_match;
@@ -156,20 +158,20 @@ async fn merge_imported(context: &Context, client: &Client, yes: bool) -> Comman
     let view = MatchesView { devices };
     context.printer.print(&view)?;
 
-    let has = |result| view.devices.iter().any(|device| device.result == result);
-    let (exit, message) = if has(MatchResult::Refused) {
+    let has_result = |result| view.devices.iter().any(|device| device.result == result);
+    let (exit, message) = if has_result(MatchResult::Refused) {
         (Exit::Partial, "the servers refused some merges: see the column \"result\"")
-    } else if has(MatchResult::Pending) {
+    } else if has_result(MatchResult::Pending) {
         (Exit::Pending, "some merges wait for a second administrator: see the column \"result\"")
-    } else if has(MatchResult::Merged) {
+    } else if has_result(MatchResult::Merged) {
         return Ok(Exit::Ok);
-    } else if has(MatchResult::Listed) {
+    } else if has_result(MatchResult::Listed) {
         (
             Exit::Conflict,
             "nothing was merged: these matches rest on what the devices report about themselves. \
              Pass --yes to merge the unambiguous ones",
         )
-    } else if has(MatchResult::Ambiguous) {
+    } else if has_result(MatchResult::Ambiguous) {
         (
             Exit::Conflict,
             "nothing was merged, because every match is ambiguous: verify each machine, then pass \
@@ -189,8 +191,8 @@ async fn merge_match(
     client: &Client,
     name_match: &v1::HostNameMatch,
 ) -> Result<(MatchResult, String), ClientError> {
-    let old = response_id(&name_match.imported_id)?;
-    let new = response_id(&name_match.device_id)?;
+    let old = parse_response_id(&name_match.imported_id)?;
+    let new = parse_response_id(&name_match.device_id)?;
     match client.merge_match(old, new).await {
         Ok(()) => Ok((MatchResult::Merged, "merged; no group gains access".to_owned())),
         Err(error) if error.is_pending() => Ok((MatchResult::Pending, error.to_string())),
@@ -200,6 +202,6 @@ async fn merge_match(
 }
 
 /// Parses a device id in a server's response.
-fn response_id(text: &str) -> Result<DeviceId, ClientError> {
+fn parse_response_id(text: &str) -> Result<DeviceId, ClientError> {
     text.parse::<DeviceId>().map_err(|error| ClientError::BadResponse(error.to_string()))
 }

@@ -28,6 +28,14 @@ pub enum NamedDevice {
     Term(SearchTerm),
 }
 
+/// The result of looking up a [`NamedDevice`].
+pub(crate) struct ResolvedDevice {
+    /// The device that the servers select.
+    pub(crate) id: DeviceId,
+    /// All records that match the search term.
+    matches: Vec<v1::Device>,
+}
+
 /// Parses a device id, with or without braces. Any other text is treated as a search term.
 pub(crate) fn device(text: &str) -> Result<NamedDevice, String> {
     match guid::<DeviceId>(text.trim()) {
@@ -41,7 +49,7 @@ pub(crate) fn device(text: &str) -> Result<NamedDevice, String> {
 impl NamedDevice {
     /// Returns the id of the device for a command that changes it.
     pub(crate) async fn id(&self, client: &Client) -> Result<DeviceId, CliError> {
-        Ok(self.resolve(client, v1::NamePurpose::Change).await?.0)
+        Ok(self.resolve(client, v1::NamePurpose::Change).await?.id)
     }
 
     /// Returns the id of the device for a command that only reads.
@@ -53,8 +61,9 @@ impl NamedDevice {
         self.id_with_matches(context, client, v1::NamePurpose::Read).await
     }
 
-    /// Like [`Self::id`], for a mark or a change of users. The caller sees the retired records
-    /// that the name has not selected, because one of them may be the intended machine.
+    /// Like [`Self::id`], for a command that marks a device or changes its users. Also prints the
+    /// retired records that match the name but were not selected, because one of them may be the
+    /// intended machine.
     pub(crate) async fn id_to_mark(
         &self,
         context: &Context,
@@ -63,19 +72,19 @@ impl NamedDevice {
         self.id_with_matches(context, client, v1::NamePurpose::Change).await
     }
 
-    /// Returns the id of the device. Unless a host name matches one device alone, the matches are
-    /// described on standard error.
+    /// Returns the id of the device. The matching records are described on standard error, unless
+    /// there is only one and it matches by its host name.
     async fn id_with_matches(
         &self,
         context: &Context,
         client: &Client,
         purpose: v1::NamePurpose,
     ) -> Result<DeviceId, CliError> {
-        let (id, matches) = self.resolve(client, purpose).await?;
+        let ResolvedDevice { id, matches } = self.resolve(client, purpose).await?;
         if matches.len() > 1
             || matches.iter().any(|device| device.matched_by() != v1::MatchKind::HostName)
         {
-            context.printer.progress(describe(&matches));
+            context.printer.progress(describe_matches(&matches));
         }
 
         Ok(id)
@@ -86,25 +95,30 @@ impl NamedDevice {
         &self,
         client: &Client,
         purpose: v1::NamePurpose,
-    ) -> Result<(DeviceId, Vec<v1::Device>), CliError> {
+    ) -> Result<ResolvedDevice, CliError> {
         let term = match self {
-            Self::Id(id) => return Ok((*id, Vec::new())),
+            Self::Id(id) => return Ok(ResolvedDevice { id: *id, matches: Vec::new() }),
             Self::Term(term) => term,
         };
 
         let response = client.resolve_device(term, purpose).await?;
         if response.device_id.is_empty() {
-            return Err(not_selected(term, purpose, &response.matches));
+            return Err(no_selection_error(term, purpose, &response.matches));
         }
 
-        let id = response.device_id.parse::<DeviceId>();
-        Ok((id.map_err(|error| ClientError::BadResponse(error.to_string()))?, response.matches))
+        let id = response
+            .device_id
+            .parse::<DeviceId>()
+            .map_err(|error| ClientError::BadResponse(error.to_string()))?;
+        Ok(ResolvedDevice { id, matches: response.matches })
     }
 }
 
-/// Names on standard error the earlier records that a new restriction of a device does not cover.
+/// Prints a warning that names the machine's earlier records, if a new restriction of the device
+/// does not cover them.
 pub(crate) async fn warn_of_earlier_records(context: &Context, client: &Client, device: DeviceId) {
-    let warning = match client.device(device, false).await {
+    let stale = false;
+    let warning = match client.device(device, stale).await {
         Ok(response) => response.links.as_ref().and_then(earlier_records_warning),
         Err(error) => Some(format!(
             "the change was applied, but the machine's earlier records could not be read: {error}"
@@ -115,9 +129,13 @@ pub(crate) async fn warn_of_earlier_records(context: &Context, client: &Client, 
     }
 }
 
-/// Returns the error for a term that selects none of its matches.
-fn not_selected(term: &SearchTerm, purpose: v1::NamePurpose, matches: &[v1::Device]) -> CliError {
-    let described = describe(matches);
+/// Returns the error for a term for which the servers have selected no device.
+fn no_selection_error(
+    term: &SearchTerm,
+    purpose: v1::NamePurpose,
+    matches: &[v1::Device],
+) -> CliError {
+    let description = describe_matches(matches);
     let message = match matches.len() {
         0 if purpose == v1::NamePurpose::Unmerge => format!(
             "\"{term}\" does not identify one merged record: give its id, which `holdfast device \
@@ -129,10 +147,10 @@ fn not_selected(term: &SearchTerm, purpose: v1::NamePurpose, matches: &[v1::Devi
         ),
         1 => format!(
             "\"{term}\" is only a former name of a device, or names a merged record, so give the \
-             id: {described}"
+             id: {description}"
         ),
         count => format!(
-            "{count} devices match \"{term}\", give the id: {described}. If one has replaced the \
+            "{count} devices match \"{term}\", give the id: {description}. If one has replaced the \
              others, retire those (`holdfast report replaced-devices`)"
         ),
     };
@@ -143,10 +161,12 @@ fn not_selected(term: &SearchTerm, purpose: v1::NamePurpose, matches: &[v1::Devi
     }
 }
 
-fn describe(matches: &[v1::Device]) -> String {
-    let described = matches.iter().take(MAX_DESCRIBED);
-    let mut descriptions: Vec<_> =
-        described.map(|device| DeviceMatchView::from(device).in_words()).collect();
+fn describe_matches(matches: &[v1::Device]) -> String {
+    let mut descriptions: Vec<_> = matches
+        .iter()
+        .take(MAX_DESCRIBED)
+        .map(|device| DeviceMatchView::from(device).in_words())
+        .collect();
     if matches.len() > MAX_DESCRIBED {
         descriptions.push("`holdfast device list --search` lists the others".to_owned());
     }
@@ -169,14 +189,26 @@ pub(crate) enum NamedSubject {
 
 /// Parses a deny-list subject, `agent/` or `node/` followed by a host name, or a person's name.
 pub(crate) fn subject(text: &str) -> Result<NamedSubject, String> {
-    DenialSubject::from_str(text).map(NamedSubject::Known).or_else(|error| {
-        let device = text.strip_prefix(AGENT_PREFIX).map(device);
-        let device = device.and_then(Result::ok).map(NamedSubject::Device);
-        let node = text.strip_prefix(NODE_PREFIX).and_then(|name| name.parse().ok());
-        let person = PersonName(text).is_name().then(|| NamedSubject::Person(text.to_owned()));
+    let error = match DenialSubject::from_str(text) {
+        Ok(subject) => return Ok(NamedSubject::Known(subject)),
+        Err(error) => error,
+    };
 
-        device.or(node.map(NamedSubject::Node)).or(person).ok_or_else(|| error.to_string())
-    })
+    if let Some(name) = text.strip_prefix(AGENT_PREFIX)
+        && let Ok(device) = device(name)
+    {
+        return Ok(NamedSubject::Device(device));
+    }
+    if let Some(name) = text.strip_prefix(NODE_PREFIX)
+        && let Ok(node) = name.parse()
+    {
+        return Ok(NamedSubject::Node(node));
+    }
+    if PersonName(text).is_name() {
+        return Ok(NamedSubject::Person(text.to_owned()));
+    }
+
+    Err(error.to_string())
 }
 
 impl NamedSubject {

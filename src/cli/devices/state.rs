@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
-use holdfast_client::evidence::DeviceEvidence;
+use holdfast_client::evidence::{DeviceEvidence, EvidenceError};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_proto::{mirror, v1};
 use serde::Serialize;
@@ -106,8 +106,8 @@ impl From<StateFilter> for v1::DeviceState {
 
 pub(crate) async fn run(context: &Context, command: StateCommand) -> CommandResult {
     let StateArgs { device, reason } = match &command {
-        StateCommand::Evidence { device, out } => return evidence(context, device, out).await,
-        StateCommand::VerifyEvidence { file } => return verify(context, file),
+        StateCommand::Evidence { device, out } => return save_evidence(context, device, out).await,
+        StateCommand::VerifyEvidence { file } => return verify_evidence_file(context, file),
         StateCommand::Retire(args)
         | StateCommand::MarkLost(args)
         | StateCommand::MarkFound(args)
@@ -118,14 +118,28 @@ pub(crate) async fn run(context: &Context, command: StateCommand) -> CommandResu
     let client = context.connection.client()?;
     let id = device.id_to_mark(context, &client).await?;
 
-    let (result, change) = match command {
-        StateCommand::Retire(_) => (client.retire_device(id, reason).await, Change::Retired),
-        StateCommand::MarkLost(_) => (client.mark_device_lost(id, reason).await, Change::Lost),
-        StateCommand::MarkFound(_) => (client.mark_device_found(id, reason).await, Change::Found),
-        StateCommand::Hold(_) => (client.place_hold(id, reason).await, Change::HoldPlaced),
-        _ => (client.lift_hold(id, reason).await, Change::HoldLifted),
+    let change = match command {
+        StateCommand::Retire(_) => {
+            client.retire_device(id, reason).await?;
+            Change::Retired
+        }
+        StateCommand::MarkLost(_) => {
+            client.mark_device_lost(id, reason).await?;
+            Change::Lost
+        }
+        StateCommand::MarkFound(_) => {
+            client.mark_device_found(id, reason).await?;
+            Change::Found
+        }
+        StateCommand::Hold(_) => {
+            client.place_hold(id, reason).await?;
+            Change::HoldPlaced
+        }
+        _ => {
+            client.lift_hold(id, reason).await?;
+            Change::HoldLifted
+        }
     };
-    result?;
 
     if matches!(change, Change::Lost | Change::HoldPlaced) {
         named::warn_of_earlier_records(context, &client, id).await;
@@ -139,28 +153,32 @@ pub(crate) async fn run(context: &Context, command: StateCommand) -> CommandResu
 }
 
 /// Fetches and verifies the evidence about a device, and writes it to the new file `out`.
-async fn evidence(context: &Context, device: &NamedDevice, out: &Path) -> CommandResult {
+async fn save_evidence(context: &Context, device: &NamedDevice, out: &Path) -> CommandResult {
     let file = OutFile::create(out)?;
     let ca = pinned_ca(context)?;
     let client = context.connection.client()?;
-    let evidence = client.device_evidence(device.id(&client).await?).await?;
+    let id = device.id(&client).await?;
+    let evidence = client.device_evidence(id).await?;
 
-    let verified = evidence.verify(&ca, SystemClock.now());
-    verified.map_err(|error| failed(out, "the server's evidence doesn't verify", &error))?;
+    evidence
+        .verify(&ca, SystemClock.now())
+        .map_err(|error| failed(out, "the server's evidence doesn't verify", &error))?;
 
-    let text = evidence.to_file();
-    let text = text.map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
+    let text = evidence
+        .to_file()
+        .map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
     file.write(text.as_bytes())?;
 
     context.printer.print(&EvidenceView::from(evidence))?;
     Ok(Exit::Ok)
 }
 
-fn verify(context: &Context, path: &Path) -> CommandResult {
+fn verify_evidence_file(context: &Context, path: &Path) -> CommandResult {
     let ca = pinned_ca(context)?;
-    let verified = DeviceEvidence::read(open(path)?)
-        .and_then(|evidence| evidence.verify(&ca, SystemClock.now()).map(|()| evidence));
-    let evidence = verified.map_err(|error| failed(path, "the evidence doesn't verify", &error))?;
+    let verification_error =
+        |error: EvidenceError| failed(path, "the evidence doesn't verify", &error);
+    let evidence = DeviceEvidence::read(open(path)?).map_err(verification_error)?;
+    evidence.verify(&ca, SystemClock.now()).map_err(verification_error)?;
 
     context.printer.print(&EvidenceView::from(evidence))?;
     Ok(Exit::Ok)

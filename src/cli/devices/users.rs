@@ -174,21 +174,20 @@ struct UserView {
 
 impl From<&v1::DeviceUser> for UserView {
     fn from(device_user: &v1::DeviceUser) -> Self {
-        let status = [
+        let flags = [
             (device_user.assigned, "assigned"),
             (device_user.configured, "configured"),
             (device_user.primary, "primary"),
             (device_user.removed, "removed"),
         ];
+        let status =
+            flags.into_iter().filter(|(applies, _)| *applies).map(|(_, name)| name).collect();
 
+        let has_logged_in = device_user.last_login_ms > 0;
         Self {
             user: device_user.user.as_ref().map(user_text).unwrap_or_default(),
-            status: status
-                .into_iter()
-                .filter(|(applies, _)| *applies)
-                .map(|(_, name)| name)
-                .collect(),
-            last_login: (device_user.last_login_ms > 0).then(|| time(device_user.last_login_ms)),
+            status,
+            last_login: has_logged_in.then(|| time(device_user.last_login_ms)),
             active_days: device_user.active_days,
             self_service: device_user.self_service,
             ambiguous: device_user.ambiguous,

@@ -57,12 +57,14 @@ async fn execute(context: &Context, args: ImportArgs) -> CommandResult {
 
     let dry_run = !args.yes || merged.proposals.iter().any(|proposal| proposal.is_required);
     let (mut view, keys) = ImportView::new(merged, dry_run, args.compare).map_err(spill_error)?;
-    let mode = match (dry_run, args.correct) {
-        (true, _) => ImportMode::DryRun,
-        (false, false) => ImportMode::Fill,
-        (false, true) => ImportMode::Correct,
+    let mode = if dry_run {
+        ImportMode::DryRun
+    } else if args.correct {
+        ImportMode::Correct
+    } else {
+        ImportMode::Fill
     };
-    send(context, &keys, mode, &mut view).await?;
+    send_all(context, &keys, mode, &mut view).await?;
 
     view.print(context.printer)?;
     Ok(view.exit())
@@ -70,7 +72,7 @@ async fn execute(context: &Context, args: ImportArgs) -> CommandResult {
 
 /// Sends all keys to the servers in concurrent import batches, and records their outcomes in
 /// `view`.
-async fn send(
+async fn send_all(
     context: &Context,
     keys: &SpillList<FoundKey>,
     mode: ImportMode,
@@ -85,9 +87,11 @@ async fn send(
     let mut meter = ProgressMeter::start(context.printer, step, Unit::Items("keys"));
     let batch_size = if mode == ImportMode::Correct { CORRECTION_BATCH_SIZE } else { BATCH_SIZE };
 
+    // Each iteration queues one batch. When `IN_FLIGHT` requests are queued, or no keys are left,
+    // it also waits for one response. The loop ends when no request remains.
     loop {
-        let next_keys = unsent.by_ref().take(batch_size).collect::<Result<Vec<_>, _>>();
-        let next_keys = next_keys.map_err(spill_error)?;
+        let next_keys =
+            unsent.by_ref().take(batch_size).collect::<Result<Vec<_>, _>>().map_err(spill_error)?;
         let client = &client;
         let count = next_keys.len();
 
@@ -95,10 +99,11 @@ async fn send(
             let batch = next_keys.into_iter().filter_map(|key| view.prepare(key)).collect();
             view.check().map_err(spill_error)?;
 
-            // Every further batch would otherwise search for an unsealed server again.
+            // Once the servers have failed to compare keys, send the remaining batches as
+            // `NewOnly`. Every further batch would otherwise search for an unsealed server again.
             let mode = if view.has_uncompared_keys() { ImportMode::NewOnly } else { mode };
             requests.push(async move {
-                send_batch(client, batch, mode).await.map(|sent| (count, sent))
+                send_batch(client, batch, mode).await.map(|outcomes| (count, outcomes))
             });
 
             if requests.len() < IN_FLIGHT {
@@ -106,9 +111,11 @@ async fn send(
             }
         }
 
-        let Some((count, sent)) = requests.try_next().await? else { return Ok(()) };
+        let Some((count, outcomes)) = requests.try_next().await? else { return Ok(()) };
         done += count as u64;
         meter.update(done, keys.len() as u64);
-        sent.into_iter().for_each(|sent| view.count(sent));
+        for outcome in outcomes {
+            view.record_outcome(outcome);
+        }
     }
 }

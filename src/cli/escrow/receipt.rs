@@ -41,7 +41,7 @@ pub struct VerifyArgs {
     /// Require this SHA-256 of the encrypted key (64 hexadecimal digits)
     ///
     /// `holdfast key escrow -o json` prints the digest.
-    #[arg(long, value_name = "HEX", value_parser = digest)]
+    #[arg(long, value_name = "HEX", value_parser = parse_digest)]
     sealed_digest: Option<[u8; 32]>,
     /// Require the receipt to match exactly this escrow request
     ///
@@ -84,15 +84,18 @@ pub fn read_receipt(
     expected: &ReceiptExpectations,
     now: Timestamp,
 ) -> Result<VerifiedReceipt, CliError> {
-    let verified =
-        SavedReceipt::read(open(path)?).and_then(|saved| saved.verify(ca, expected, now));
-    verified.map_err(|error| failed(path, "the receipt doesn't verify", &error))
+    SavedReceipt::read(open(path)?)
+        .and_then(|saved| saved.verify(ca, expected, now))
+        .map_err(|error| failed(path, "the receipt doesn't verify", &error))
 }
 
 /// Loads the node CA from `--cacert`, which is the trust anchor of all offline verification.
 pub fn pinned_ca(context: &Context) -> Result<Authority, CliError> {
-    let missing = || context.connection.missing("--cacert", "HOLDFAST_CACERT");
-    let path = context.connection.cacert.as_deref().ok_or_else(missing)?;
+    let path = context
+        .connection
+        .cacert
+        .as_deref()
+        .ok_or_else(|| context.connection.missing("--cacert", "HOLDFAST_CACERT"))?;
     Authority::from_pem_file("node", path).map_err(|error| CliError::usage(with_causes(&error)))
 }
 
@@ -113,7 +116,7 @@ pub fn failed(path: &Path, verdict: &str, error: &EvidenceError) -> CliError {
     CliError::failed(format!("{verdict}: {}: {}", path.display(), with_causes(error)))
 }
 
-fn digest(text: &str) -> Result<[u8; 32], String> {
+fn parse_digest(text: &str) -> Result<[u8; 32], String> {
     let mut bytes = [0; 32];
     hex::decode_to_slice(text, &mut bytes)
         .map_err(|_| "must have 64 hexadecimal digits".to_owned())?;

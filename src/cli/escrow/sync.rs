@@ -52,7 +52,7 @@ impl SyncArgs {
             return Err(CliError::usage("--list-missing: give exactly one domain controller"));
         };
 
-        let password = self.access.password(&mut None)?;
+        let password = self.access.obtain_password(&mut None)?;
         DirectoryFeed::new(self.access.ldap(address, password)?)
             .map_err(|error| CliError::usage(error.to_string()))
     }
@@ -70,18 +70,20 @@ impl SyncArgs {
             return Ok(vec![(format!("entra:{tenant}"), Source::Entra(Box::new(feed)))]);
         }
 
-        let password = self.access.password(&mut None)?;
+        let password = self.access.obtain_password(&mut None)?;
         if password.is_empty() {
             return Err(CliError::usage("--password-file: the file is empty"));
         }
 
-        let source = |address: &String| {
-            let feed = DirectoryFeed::new(self.access.ldap(address, password.clone())?);
-            let feed = feed.map_err(|error| CliError::usage(error.to_string()))?;
+        let mut sources = Vec::new();
+        for address in &self.controllers {
+            let ldap = self.access.ldap(address, password.clone())?;
+            let feed =
+                DirectoryFeed::new(ldap).map_err(|error| CliError::usage(error.to_string()))?;
             let host = address.split('/').nth(2).unwrap_or_default().to_lowercase();
-            Ok((host, Source::Directory(Box::new(feed))))
-        };
-        self.controllers.iter().map(source).collect()
+            sources.push((host, Source::Directory(Box::new(feed))));
+        }
+        Ok(sources)
     }
 }
 
@@ -116,18 +118,19 @@ async fn execute(context: &Context, args: SyncArgs) -> CommandResult {
     let identity =
         Identity::load(cert, key).map_err(|error| CliError::usage(with_causes(&error)))?;
     let not_after = identity.leaf().not_after;
-    let sources = args.sources()?.into_iter();
+    let sources = args.sources()?;
 
     telemetry::init(LogFormat::Text, "info", "ldap3=off")
         .map_err(|error| CliError::failed(error.to_string()))?;
-    let listen = |kind| {
+    let listen_for = |kind| {
         signal(kind).map_err(|error| CliError::failed(format!("listening for signals: {error}")))
     };
-    let mut terminate = listen(SignalKind::terminate())?;
-    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen_for(SignalKind::terminate())?;
+    let mut interrupt = listen_for(SignalKind::interrupt())?;
 
-    let synchronisers =
-        sources.map(|(name, source)| Synchroniser::new(&client, name, source, not_after).run());
+    let synchronisers = sources
+        .into_iter()
+        .map(|(name, source)| Synchroniser::new(&client, name, source, not_after).run());
     tokio::select! {
         _ = futures::future::join_all(synchronisers) => {}
         _ = terminate.recv() => {}

@@ -96,11 +96,12 @@ async fn execute(context: &Context, command: RootKeyCommand) -> CommandResult {
     match command {
         RootKeyCommand::Generate(args) => generate::run(context, args).await,
         RootKeyCommand::Decrypt { copy, out, passphrase } => {
-            context.printer.print(&pki::decrypt_root_key(&copy, out, &passphrase)?)?;
+            let view = pki::decrypt_root_key(&copy, out, &passphrase)?;
+            context.printer.print(&view)?;
             Ok(Exit::Ok)
         }
         RootKeyCommand::Init(args) => init::run(context, args).await,
-        RootKeyCommand::Status => status(context).await,
+        RootKeyCommand::Status => print_status(context).await,
         RootKeyCommand::Unseal(args) => unseal::run(context, args).await,
         RootKeyCommand::Rekey(args) => rekey::run(context, args).await,
         RootKeyCommand::Seal { reason } => {
@@ -113,24 +114,27 @@ async fn execute(context: &Context, command: RootKeyCommand) -> CommandResult {
     }
 }
 
-async fn status(context: &Context) -> CommandResult {
+async fn print_status(context: &Context) -> CommandResult {
     let (rows, confirmed) =
-        futures::join!(nodes::query_seal_status(context, None), nodes::confirmed(context));
+        futures::join!(nodes::query_seal_status(context, None), nodes::query_quorum(context));
     let mut rows = rows?;
 
-    let mut reported = Vec::new();
-    if let Ok(answer) = &confirmed {
-        reported = nodes::ask_through_peers(context, &mut rows, answer).await?;
-    }
-    if let Err(error) = &confirmed {
-        let note = format!(
-            "note: failed to read the root key's share configuration from a quorum: {error}"
-        );
-        context.printer.progress(note);
+    let mut reported_by_peers = Vec::new();
+    match &confirmed {
+        Ok(answer) => {
+            reported_by_peers = nodes::ask_through_peers(context, &mut rows, answer).await?
+        }
+        Err(error) => {
+            let note = format!(
+                "note: failed to read the root key's share configuration from a quorum: {error}"
+            );
+            context.printer.progress(note);
+        }
     }
 
     let mut view = SealStatusView::new(&rows, confirmed.ok());
-    for node in view.nodes.iter_mut().filter(|node| reported.contains(&node.node_id)) {
+    for node in view.nodes.iter_mut().filter(|node| reported_by_peers.contains(&node.node_id)) {
+        // The report of a peer does not include these two fields.
         node.shares_given = None;
         node.reads_key_file = None;
         context.printer.progress(format!(
@@ -140,9 +144,10 @@ async fn status(context: &Context) -> CommandResult {
     }
     context.printer.print(&view)?;
 
-    // A server that lacks a newer root key would be sealed after its next restart.
-    let is_well = |node: &SealedNodeView| node.unsealed == Some(true) && node.why.is_empty();
-    let all_well = view.confirmed && view.nodes.iter().all(is_well);
+    // `why` must be empty even for an unsealed server. For example, a server that lacks a newer
+    // root key works now, but would be sealed after its next restart.
+    let all_well = view.confirmed
+        && view.nodes.iter().all(|node| node.unsealed == Some(true) && node.why.is_empty());
     Ok(if all_well { Exit::Ok } else { Exit::Partial })
 }
 
@@ -183,46 +188,50 @@ struct SealedNodeView {
     why: String,
 }
 
+impl SealedNodeView {
+    fn new(row: &MemberSealStatus) -> Self {
+        let why = match &row.status {
+            // The server's state is outdated, so the server may have missed a change of the root
+            // key.
+            Ok(GetSealStatusResponse { age_ms: OUTDATED_AFTER_MS.., .. }) => {
+                "it is catching up or cannot reach a majority: its status may be out of date"
+                    .to_owned()
+            }
+            // At most one of `sealed_because` and `trouble` is set, so they need no separator.
+            Ok(answer) => format!("{}{}", answer.sealed_because, answer.trouble),
+            Err(error) => error.to_string(),
+        };
+
+        let answer = row.status.as_ref().ok();
+        Self {
+            node_id: row.member.id,
+            client_address: row.member.address.clone(),
+            unsealed: answer.map(|answer| answer.unsealed),
+            shares_given: answer.map(|answer| answer.shares_given),
+            reads_key_file: answer.map(|answer| answer.reads_key_file),
+            why,
+        }
+    }
+}
+
 impl SealStatusView {
     fn new(rows: &[MemberSealStatus], confirmed: Option<GetSealStatusResponse>) -> Self {
         // Servers may be a few log entries apart, so a seal or a newer epoch counts if any server
         // reports it.
-        let answers = || rows.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-        let sealed = answers().find(|answer| answer.cluster_sealed).cloned().unwrap_or_default();
+        let iter_answers = || rows.iter().filter_map(|row| row.status.as_ref().ok());
+        let seal = iter_answers().find(|answer| answer.cluster_sealed).cloned().unwrap_or_default();
 
         let is_confirmed = confirmed.is_some();
-        let newest =
-            confirmed.or_else(|| answers().max_by_key(|answer| answer.applied_index).cloned());
-        let newest = newest.unwrap_or_default();
+        let newest = confirmed
+            .or_else(|| iter_answers().max_by_key(|answer| answer.applied_index).cloned())
+            .unwrap_or_default();
         let set = newest.share_set.unwrap_or_default();
 
-        let nodes = rows.iter().map(|(member, answer)| {
-            let status = answer.as_ref().ok();
-            SealedNodeView {
-                node_id: member.id,
-                client_address: member.address.clone(),
-                unsealed: status.map(|answer| answer.unsealed),
-                shares_given: status.map(|answer| answer.shares_given),
-                reads_key_file: status.map(|answer| answer.reads_key_file),
-                why: match answer {
-                    // The server may have missed a change of the root key.
-                    Ok(GetSealStatusResponse { age_ms: OUTDATED_AFTER_MS.., .. }) => {
-                        "it is catching up or cannot reach a majority: its status may be out of \
-                         date"
-                            .to_owned()
-                    }
-                    // At most one of the two is set.
-                    Ok(answer) => format!("{}{}", answer.sealed_because, answer.trouble),
-                    Err(error) => error.to_string(),
-                },
-            }
-        });
-
         Self {
-            cluster_sealed: sealed.cluster_sealed,
-            sealed_by: sealed.sealed_by,
-            sealed_at_ms: sealed.sealed_at_ms,
-            reason: sealed.reason,
+            cluster_sealed: seal.cluster_sealed,
+            sealed_by: seal.sealed_by,
+            sealed_at_ms: seal.sealed_at_ms,
+            reason: seal.reason,
             confirmed: is_confirmed,
             root_key_id: newest.root_key_id,
             share_set: set.id,
@@ -230,7 +239,7 @@ impl SealStatusView {
             threshold: set.threshold,
             epoch: newest.epoch,
             suite: suite_name(newest.suite),
-            nodes: nodes.collect(),
+            nodes: rows.iter().map(SealedNodeView::new).collect(),
         }
     }
 }

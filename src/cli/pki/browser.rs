@@ -12,13 +12,19 @@ use super::PkiError;
 /// Number of random bytes in the password of a PKCS #12 file. Each becomes two hexadecimal digits.
 const PASSWORD_BYTES: usize = 10;
 
+/// A PKCS #12 file with its password.
+pub(super) struct BrowserFile {
+    pub(super) content: Vec<u8>,
+    pub(super) password: String,
+}
+
 /// Returns the content of a PKCS #12 file and its password. The password is newly generated and not
 /// stored, so it must reach the target machine separately from the file.
 pub(super) fn encode(
     name: &str,
     certificate: &[u8],
     private_key: &Secret,
-) -> Result<(Vec<u8>, String), PkiError> {
+) -> Result<BrowserFile, PkiError> {
     let mut random = Zeroizing::new([0; PASSWORD_BYTES]);
     system_rng().fill_bytes(random.as_mut());
     let password = hex::encode(random.as_ref());
@@ -31,5 +37,5 @@ pub(super) fn encode(
     let mut store = KeyStore::new();
     store.add_entry(name, KeyStoreEntry::PrivateKeyChain(chain));
     let content = store.writer(&password).write()?;
-    Ok((content, password))
+    Ok(BrowserFile { content, password })
 }

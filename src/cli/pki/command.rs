@@ -158,8 +158,8 @@ pub struct CertificateView {
 impl CertificateView {
     fn new(certificate: CertificateSummary, now: Timestamp) -> Self {
         Self {
-            not_before: moment(certificate.not_before),
-            not_after: moment(certificate.not_after),
+            not_before: format_time(certificate.not_before),
+            not_after: format_time(certificate.not_after),
             expired: certificate.not_after < now,
             not_valid_yet: now < certificate.not_before,
             subject: certificate.subject,
@@ -172,11 +172,13 @@ impl CertificateView {
         }
     }
 
-    fn lines(&self, output: TextOutput) -> TextOutput {
-        let state = match (self.expired, self.not_valid_yet) {
-            (true, _) => " (expired)",
-            (false, true) => " (not valid yet)",
-            (false, false) => "",
+    fn add_to(&self, output: TextOutput) -> TextOutput {
+        let state = if self.expired {
+            " (expired)"
+        } else if self.not_valid_yet {
+            " (not valid yet)"
+        } else {
+            ""
         };
         let mut output = output
             .line(format!("subject:    {}", self.subject))
@@ -222,7 +224,7 @@ impl Show for PkiView {
                 .line("Keep a copy in a safe: without it no key can ever be disclosed."),
             Self::Certificates { certificates } => certificates
                 .iter()
-                .fold(TextOutput::new(), |output, certificate| certificate.lines(output)),
+                .fold(TextOutput::new(), |output, certificate| certificate.add_to(output)),
         }
     }
 }
@@ -232,7 +234,8 @@ pub fn run(command: PkiCommand, now: Timestamp) -> Result<PkiView, PkiError> {
     match command {
         PkiCommand::InitPki { dir, cluster, passphrase } => {
             let cluster_id = cluster.unwrap_or_else(|| ClusterId::new(Uuid::new_v4()));
-            let pki = Pki::create(&dir, cluster_id, passphrase.choose()?.as_ref(), now)?;
+            let passphrase = passphrase.choose()?;
+            let pki = Pki::create(&dir, cluster_id, passphrase.as_ref(), now)?;
             Ok(PkiView::Authorities {
                 cluster_id,
                 node_ca: pki.ca_path(CaKind::Node),
@@ -311,7 +314,7 @@ impl Pki {
         let (paths, issued) = self.issue_and_keep(subject, term, out, now)?;
         let Some(browser_file) = browser_file else { return Ok((paths, None)) };
 
-        let (content, password) =
+        let browser::BrowserFile { content, password } =
             browser::encode(&subject.stem(), &issued.certificate, &issued.private_key)?;
         write_private(&browser_file, &content)?;
 
@@ -319,8 +322,11 @@ impl Pki {
     }
 }
 
-fn moment(time: Timestamp) -> String {
-    let seconds = i64::try_from(time.as_millis() / 1000).ok();
-    let moment = seconds.and_then(|seconds| Moment::from_second(seconds).ok());
-    moment.map_or_else(|| format!("{} ms", time.as_millis()), |moment| moment.to_string())
+fn format_time(time: Timestamp) -> String {
+    if let Ok(seconds) = i64::try_from(time.as_millis() / 1000)
+        && let Ok(moment) = Moment::from_second(seconds)
+    {
+        return moment.to_string();
+    }
+    format!("{} ms", time.as_millis())
 }

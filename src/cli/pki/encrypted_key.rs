@@ -12,11 +12,17 @@ use secrecy::{ExposeSecret as _, SecretString};
 use zeroize::Zeroizing;
 
 const LABEL: &str = "ENCRYPTED PRIVATE KEY";
-/// The header of OpenSSL's traditional encryption, which is recognised only to name the remedy.
+/// The header of OpenSSL's traditional encryption. That format is not supported. It is recognised
+/// only so that the error message can explain how to convert the file.
 const TRADITIONAL_HEADER: &str = "Proc-Type: 4,ENCRYPTED";
-/// The scrypt parameters log2(N), r and p. Of the sets that OWASP recommends as equally strong,
-/// this one needs the most memory (16 MiB) that OpenSSL grants when it reads a key.
-const SCRYPT_COST: (u8, u32, u32) = (14, 8, 5);
+/// The scrypt parameter log2(N). OWASP recommends several equally strong sets of N, r and p.
+/// OpenSSL limits the memory that it uses to read a key. Of the sets within that limit, this one
+/// needs the most memory (16 MiB).
+const SCRYPT_LOG_N: u8 = 14;
+/// The scrypt block size that goes with [`SCRYPT_LOG_N`].
+const SCRYPT_R: u32 = 8;
+/// The scrypt parallelization that goes with [`SCRYPT_LOG_N`].
+const SCRYPT_P: u32 = 5;
 /// Maximum memory that the key derivation of a file may need, in bytes.
 const MAX_SCRYPT_BYTES: u64 = 1 << 30;
 
@@ -39,16 +45,18 @@ pub(super) fn encrypt(key: &[u8], passphrase: &SecretString) -> Result<String, p
     system_rng().fill_bytes(&mut salt);
     system_rng().fill_bytes(&mut iv);
 
-    let (log_n, r, p) = SCRYPT_COST;
-    let cost = scrypt::Params::new(log_n, r, p).map_err(|_| pkcs5::Error::EncryptFailed)?;
+    let cost = scrypt::Params::new(SCRYPT_LOG_N, SCRYPT_R, SCRYPT_P)
+        .map_err(|_| pkcs5::Error::EncryptFailed)?;
     let scheme = EncryptionScheme::from(Parameters::generate_scrypt_aes256cbc(cost, &salt, iv)?);
     let ciphertext = scheme.encrypt(passphrase.expose_secret(), key)?;
 
-    let encode = || {
-        let key = EncryptedKey { scheme, ciphertext: OctetString::new(ciphertext)? };
-        Document::encode_msg(&key)?.to_pem(LABEL, LineEnding::LF)
-    };
-    encode().map_err(|_: der::Error| pkcs5::Error::EncryptFailed)
+    encode_pem(scheme, ciphertext).map_err(|_| pkcs5::Error::EncryptFailed)
+}
+
+/// Encodes a ciphertext and its scheme as an encrypted private key in PEM.
+fn encode_pem(scheme: EncryptionScheme, ciphertext: Vec<u8>) -> Result<String, der::Error> {
+    let key = EncryptedKey { scheme, ciphertext: OctetString::new(ciphertext)? };
+    Document::encode_msg(&key)?.to_pem(LABEL, LineEnding::LF)
 }
 
 impl EncryptedKey {
@@ -65,7 +73,8 @@ impl EncryptedKey {
     pub(super) fn decrypt(&self, passphrase: &SecretString) -> Option<SecretDocument> {
         let mut buffer = Zeroizing::new(self.ciphertext.as_bytes().to_vec());
         let key = self.scheme.decrypt_in_place(passphrase.expose_secret(), &mut buffer).ok()?;
-        // One wrong passphrase in 256 yields valid padding, so the structure is checked too.
+        // About one wrong passphrase in 256 yields valid padding by chance, so the plaintext must
+        // also be valid DER.
         SecretDocument::try_from(key).ok()
     }
 }
@@ -73,6 +82,7 @@ impl EncryptedKey {
 /// Returns true if scrypt can run with these parameters. The library panics if N is zero, and
 /// aborts if the memory cannot be allocated.
 fn is_affordable(cost: &ScryptParams) -> bool {
+    // scrypt needs N + p blocks of 128 * r bytes each.
     let blocks = cost.cost_parameter.saturating_add(cost.parallelization.into());
     let bytes = blocks.saturating_mul(cost.block_size.into()).saturating_mul(128);
     cost.cost_parameter.is_power_of_two() && bytes <= MAX_SCRYPT_BYTES

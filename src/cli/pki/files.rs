@@ -37,11 +37,13 @@ pub(super) fn io(path: &Path, problem: &'static str) -> impl FnOnce(std::io::Err
 /// Writes a new file. It is created with `mode`, so there is no window in which other users could
 /// open it.
 pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiError> {
-    let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
-    let mut file = opened.map_err(|error| match error.kind() {
-        std::io::ErrorKind::AlreadyExists => PkiError::Exists(path.to_owned()),
-        _ => io(path, "can't be created")(error),
-    })?;
+    let mut file =
+        OpenOptions::new().write(true).create_new(true).mode(mode).open(path).map_err(|error| {
+            match error.kind() {
+                std::io::ErrorKind::AlreadyExists => PkiError::Exists(path.to_owned()),
+                _ => io(path, "can't be created")(error),
+            }
+        })?;
 
     file.write_all(bytes).map_err(io(path, "can't be written"))?;
     file.sync_all().map_err(io(path, "can't be synced"))?;
@@ -52,17 +54,18 @@ pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiE
 /// target is replaced.
 pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
     let target = path.canonicalize().map_err(io(path, "can't be found"))?;
-
-    let write = || -> std::io::Result<()> {
-        let mut file = tempfile::NamedTempFile::new_in(parent(&target))?;
-        file.write_all(bytes)?;
-        file.as_file().set_permissions(std::fs::metadata(&target)?.permissions())?;
-        file.as_file().sync_all()?;
-        file.persist(&target).map(drop).map_err(|error| error.error)
-    };
-
-    write().map_err(io(path, "can't be replaced"))?;
+    persist_over(&target, bytes).map_err(io(path, "can't be replaced"))?;
     sync_directory(&parent(&target))
+}
+
+/// Writes a temporary file with the mode of `target`, syncs it, and renames it to `target`.
+fn persist_over(target: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let mut file = tempfile::NamedTempFile::new_in(parent(target))?;
+    file.write_all(bytes)?;
+    file.as_file().set_permissions(std::fs::metadata(target)?.permissions())?;
+    file.as_file().sync_all()?;
+    file.persist(target).map_err(|error| error.error)?;
+    Ok(())
 }
 
 /// Writes a new owner-only file.
@@ -92,7 +95,8 @@ pub fn create_private_dir(path: &Path) -> Result<(), PkiError> {
 pub fn read_private(path: &Path) -> Result<Zeroizing<String>, PkiError> {
     let metadata = std::fs::metadata(path).map_err(io(path, "can't be read"))?;
     let mode = metadata.permissions().mode() & 0o7777;
-    if mode & 0o077 != 0 {
+    let is_open_to_others = mode & 0o077 != 0;
+    if is_open_to_others {
         return Err(PkiError::KeyMode { path: path.to_owned(), mode });
     }
 

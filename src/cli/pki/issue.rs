@@ -30,7 +30,8 @@ const MAX_COMMON_NAME_LEN: usize = 64;
 /// Maximum validity of a certificate in days (ten years).
 const MAX_VALIDITY_DAYS: u32 = 3653;
 /// Days from the start of a renewal period to the expiry of a server's certificate for that period.
-/// A server therefore has at least 60 days left, and one that is shut out has at most 90.
+/// A server that keeps renewing therefore always has at least 60 days left. A server that is
+/// refused further renewals has at most 90 days left.
 const NODE_RENEWAL_DAYS: u32 = 90;
 
 /// The subject of a certificate.
@@ -149,7 +150,8 @@ impl Pki {
         out: &Path,
         now: Timestamp,
     ) -> Result<IssuedPaths, PkiError> {
-        self.issue_and_keep(subject, term.into(), out, now).map(|(paths, _)| paths)
+        let (paths, _) = self.issue_and_keep(subject, term.into(), out, now)?;
+        Ok(paths)
     }
 
     /// Issues a certificate and writes its files like [`Pki::issue`], but also returns the
@@ -226,24 +228,27 @@ impl Pki {
             Term::Default => subject.default_days(),
             Term::Days(days) => days,
         };
-        let params = self.params(subject, days, now)?;
+        let params = self.subject_params(subject, days, now)?;
         let ca = self.signing_ca(subject.ca(), now)?;
         let first = ca.certify(params.clone(), key)?;
 
+        // Sign the renewals in advance, one for each period until the CA expires. Each renewal is
+        // encrypted with the key of its period. A renewal that would not outlast the first
+        // certificate is left out.
         let mut renewals = Renewals::default();
         if term == Term::Default
-            && let Some((secret, renewal_days)) = self.renewal_terms(subject)?
+            && let Some(terms) = self.renewal_terms(subject)?
         {
             let fingerprint = Fingerprint::of(first.der());
             let first_end = now.plus_days(days);
-            let periods =
-                std::iter::successors(Some(RenewalPeriod::at(now)), |period| Some(period.next()));
-            for period in periods.take_while(|period| period.start() < ca.end) {
-                let end = period.start().plus_days(renewal_days).min(ca.end);
+            let mut period = RenewalPeriod::at(now);
+            while period.start() < ca.end {
+                let end = period.start().plus_days(terms.days).min(ca.end);
                 if end > first_end {
-                    let next = ca.certify(renewal_params(&params, fingerprint, end)?, key)?;
-                    renewals.add(&secret.key(fingerprint, period), next.der())?;
+                    let renewal = ca.certify(renewal_params(&params, fingerprint, end)?, key)?;
+                    renewals.add(&terms.secret.key(fingerprint, period), renewal.der())?;
                 }
+                period = period.next();
             }
         }
 
@@ -251,14 +256,14 @@ impl Pki {
         Ok((first, renewals.expose_pem()))
     }
 
-    fn params(
+    fn subject_params(
         &self,
         subject: &Subject,
         days: u32,
         now: Timestamp,
     ) -> Result<CertificateParams, PkiError> {
         let actor = subject.actor();
-        let mut params = base_params(now, checked_days(days)?);
+        let mut params = base_params(now, check_validity_days(days)?);
         params.subject_alt_names = vec![uri(&actor.spiffe_uri(self.cluster()))?];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
 
@@ -267,15 +272,16 @@ impl Pki {
                 return Err(FieldError::new("host", "a node needs at least one").into());
             }
             for host in hosts {
-                params
-                    .subject_alt_names
-                    .push(host_name(holdfast_core::net::without_brackets(host))?);
+                let name = parse_host_name(holdfast_core::net::without_brackets(host))?;
+                params.subject_alt_names.push(name);
             }
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
 
-        let name = Some(actor.to_string()).filter(|name| name.len() <= MAX_COMMON_NAME_LEN);
-        let name = name.unwrap_or_else(|| subject.ca().as_str().to_owned());
+        let mut name = actor.to_string();
+        if name.len() > MAX_COMMON_NAME_LEN {
+            name = subject.ca().as_str().to_owned();
+        }
         params.distinguished_name.push(DnType::CommonName, name);
         Ok(params)
     }
@@ -315,16 +321,20 @@ impl Pki {
         Ok(params)
     }
 
-    /// Returns the secret of a subject's renewal keys, and the number of days from the start of a
-    /// period to the expiry of its certificate. Returns `None` for an agent, which the cluster's
-    /// own CA renews.
-    fn renewal_terms(&self, subject: &Subject) -> Result<Option<(RenewalSecret, u32)>, PkiError> {
-        let secret = || self.renewal_secret(subject.ca());
-        Ok(match subject {
-            Subject::Node { id, .. } => Some((secret()?.of_node(*id), NODE_RENEWAL_DAYS)),
-            Subject::Operator(_) => Some((secret()?, subject.default_days())),
-            Subject::Agent(_) => None,
-        })
+    /// Returns the terms of a subject's renewals. Returns `None` for an agent, because the cluster
+    /// renews agent certificates with its own CA.
+    fn renewal_terms(&self, subject: &Subject) -> Result<Option<RenewalTerms>, PkiError> {
+        match subject {
+            Subject::Node { id, .. } => {
+                let secret = self.renewal_secret(subject.ca())?.of_node(*id);
+                Ok(Some(RenewalTerms { secret, days: NODE_RENEWAL_DAYS }))
+            }
+            Subject::Operator(_) => {
+                let secret = self.renewal_secret(subject.ca())?;
+                Ok(Some(RenewalTerms { secret, days: subject.default_days() }))
+            }
+            Subject::Agent(_) => Ok(None),
+        }
     }
 
     fn server_secrets(&self, subject: &Subject) -> Result<Option<ServerSecrets>, PkiError> {
@@ -334,7 +344,7 @@ impl Pki {
     }
 
     fn signing_ca(&self, kind: CaKind, now: Timestamp) -> Result<SigningCa, PkiError> {
-        let (issuer, certificate) = self.issuer(kind, now)?;
+        let (issuer, certificate) = self.load_issuer(kind, now)?;
         Ok(SigningCa { issuer, end: show::not_after(&certificate)? })
     }
 }
@@ -352,12 +362,21 @@ pub fn one_time_identity(
 
     let mut params = base_params(now, 1);
     params.distinguished_name.push(DnType::CommonName, name);
-    params.subject_alt_names = vec![uri(&format!("spiffe://{name}"))?, host_name(name)?];
+    params.subject_alt_names = vec![uri(&format!("spiffe://{name}"))?, parse_host_name(name)?];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
 
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let chain = vec![ca.certify(params, &key)?.into()];
-    Ok((certificate.into(), Identity::new(chain, Secret::new(key.serialized_der().to_vec()))?))
+    let identity = Identity::new(chain, Secret::new(key.serialized_der().to_vec()))?;
+    Ok((certificate.into(), identity))
+}
+
+/// The terms on which a subject's certificate is renewed.
+struct RenewalTerms {
+    /// The secret from which the renewal keys are derived.
+    secret: RenewalSecret,
+    /// The number of days from the start of a period to the expiry of its certificate.
+    days: u32,
 }
 
 /// A CA with its private key.
@@ -403,7 +422,7 @@ fn renewal_params(
     Ok(params)
 }
 
-fn checked_days(days: u32) -> Result<u32, FieldError> {
+fn check_validity_days(days: u32) -> Result<u32, FieldError> {
     if (1..=MAX_VALIDITY_DAYS).contains(&days) {
         Ok(days)
     } else {
@@ -415,11 +434,12 @@ fn uri(text: &str) -> Result<SanType, PkiError> {
     Ok(SanType::URI(text.try_into()?))
 }
 
-fn host_name(host: &str) -> Result<SanType, PkiError> {
-    let invalid = || FieldError::new("host", format!("{host:?} is not a DNS name or IP address"));
-    match ServerName::try_from(host.to_owned()).map_err(|_| invalid())? {
+fn parse_host_name(host: &str) -> Result<SanType, PkiError> {
+    let invalid_host_error =
+        || FieldError::new("host", format!("{host:?} is not a DNS name or IP address"));
+    match ServerName::try_from(host.to_owned()).map_err(|_| invalid_host_error())? {
         ServerName::IpAddress(address) => Ok(SanType::IpAddress(address.into())),
         ServerName::DnsName(name) => Ok(SanType::DnsName(name.as_ref().try_into()?)),
-        _ => Err(invalid().into()),
+        _ => Err(invalid_host_error().into()),
     }
 }

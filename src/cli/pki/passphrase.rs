@@ -10,7 +10,8 @@ use super::PkiError;
 use super::encrypted_key::EncryptedKey;
 use super::files::read_private;
 
-/// Minimum length of a new passphrase, in characters. A thief can guess it offline.
+/// Minimum length of a new passphrase, in characters. Someone who steals the key files can try
+/// passphrases offline, so a short passphrase is unsafe.
 const MIN_PASSPHRASE_CHARS: usize = 12;
 /// Maximum length of a new passphrase, in bytes. OpenSSL reads no more from a file.
 const MAX_PASSPHRASE_BYTES: usize = 1023;
@@ -41,11 +42,15 @@ impl NewPassphraseArgs {
     /// # Errors
     /// Fails if there is neither a file nor a terminal, or if the passphrase is unsuitable.
     pub fn choose(&self) -> Result<Option<SecretString>, PkiError> {
-        match &self.source.ca_passphrase_file {
-            _ if self.no_ca_passphrase => Ok(None),
-            Some(file) => read(file).and_then(check_length).map(Some),
-            None => prompt_for_new().map(Some),
+        if self.no_ca_passphrase {
+            return Ok(None);
         }
+
+        let passphrase = match &self.source.ca_passphrase_file {
+            Some(file) => check_length(read_passphrase_file(file)?)?,
+            None => prompt_for_new()?,
+        };
+        Ok(Some(passphrase))
     }
 }
 
@@ -53,7 +58,8 @@ impl NewPassphraseArgs {
 #[derive(Debug)]
 pub struct Unlocker {
     file: Option<PathBuf>,
-    /// The content of the file, which may be a pipe, or the typed passphrases that were right.
+    /// The passphrases obtained so far: the passphrase from the file, or the typed passphrases that
+    /// decrypted a key. The file may be a pipe, so it is read only once.
     known: Vec<SecretString>,
 }
 
@@ -75,21 +81,23 @@ impl Unlocker {
     pub(super) fn decrypt(&mut self, path: &Path, text: &str) -> Result<SecretDocument, PkiError> {
         let key = EncryptedKey::parse(text).ok_or_else(|| PkiError::KeyEncryption(path.into()))?;
 
-        if let Some(file) = self.file.as_deref().filter(|_| self.known.is_empty()) {
-            self.known.push(read(file)?);
+        if let Some(file) = &self.file
+            && self.known.is_empty()
+        {
+            self.known.push(read_passphrase_file(file)?);
         }
-        if let Some(plain) = self.known.iter().find_map(|known| key.decrypt(known)) {
-            return Ok(plain);
+        if let Some(plaintext) = self.known.iter().find_map(|passphrase| key.decrypt(passphrase)) {
+            return Ok(plaintext);
         }
 
         let prompts = if self.file.is_some() { 0 } else { MAX_PROMPTS };
         for attempt in 0..prompts {
             let retry = if attempt == 0 { "" } else { "The passphrase is wrong. " };
-            let typed = prompt(&format!("{retry}Passphrase of {}: ", path.display()))
+            let passphrase = prompt(&format!("{retry}Passphrase of {}: ", path.display()))
                 .map_err(|source| PkiError::NoPassphrase { path: path.into(), source })?;
-            if let Some(plain) = key.decrypt(&typed) {
-                self.known.push(typed);
-                return Ok(plain);
+            if let Some(plaintext) = key.decrypt(&passphrase) {
+                self.known.push(passphrase);
+                return Ok(plaintext);
             }
         }
 
@@ -98,7 +106,7 @@ impl Unlocker {
 }
 
 /// Reads the first line of a file, like OpenSSL's `-passin file:`.
-fn read(file: &Path) -> Result<SecretString, PkiError> {
+fn read_passphrase_file(file: &Path) -> Result<SecretString, PkiError> {
     Ok(read_private(file)?.lines().next().unwrap_or_default().into())
 }
 
@@ -110,14 +118,15 @@ fn prompt_for_new() -> Result<SecretString, PkiError> {
     let mut hint = "Choose a passphrase for the CA keys, and keep it safe: it cannot be recovered.";
     for _ in 0..MAX_PROMPTS {
         let text = format!("{hint}\nNew passphrase ({MIN_PASSPHRASE_CHARS} or more characters): ");
-        let Ok(typed) = check_length(prompt(&text).map_err(PkiError::NoNewPassphrase)?) else {
+        let input = prompt(&text).map_err(PkiError::NoNewPassphrase)?;
+        let Ok(passphrase) = check_length(input) else {
             hint = "The passphrase is too short or too long.";
             continue;
         };
 
-        let repeated = prompt("Repeat the passphrase: ").map_err(PkiError::NoNewPassphrase)?;
-        if repeated.expose_secret() == typed.expose_secret() {
-            return Ok(typed);
+        let repetition = prompt("Repeat the passphrase: ").map_err(PkiError::NoNewPassphrase)?;
+        if repetition.expose_secret() == passphrase.expose_secret() {
+            return Ok(passphrase);
         }
         hint = "The passphrases differ.";
     }

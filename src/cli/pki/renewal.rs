@@ -23,6 +23,8 @@ impl OperatorFiles {
     /// Fails if a file cannot be used, or if the certificate file also contains the key, which a
     /// renewal would overwrite.
     pub fn load(certificate: &Path, key: &Path) -> Result<Self, PkiError> {
+        // The result is not needed. The call only refuses a certificate file that also contains the
+        // key.
         read_pem_certificates(certificate)?;
         let identity = Identity::load(certificate, key)?;
         Ok(Self { certificate: certificate.to_owned(), identity })
@@ -33,10 +35,11 @@ impl OperatorFiles {
         self.identity.leaf().not_after
     }
 
-    /// Returns true if the period of `now` has a certificate that expires later than the current.
+    /// Returns true if the key file has a renewal for the current period that expires later than
+    /// the current certificate.
     ///
     /// # Errors
-    /// Returns [`PkiError::NotRenewable`] if no period has one.
+    /// Returns [`PkiError::NotRenewable`] if no renewal of any period expires later.
     pub fn is_renewable(&self, now: Timestamp) -> Result<bool, PkiError> {
         let renewals = self.identity.renewals();
         if !renewals.ever_extends(self.not_after()) {
@@ -50,28 +53,28 @@ impl OperatorFiles {
     /// file beside it, replaces that too, and returns its path and its new password.
     ///
     /// # Errors
-    /// Fails if the key does not fit, or a file cannot be replaced. The certificate file is
-    /// replaced last and atomically, so a failed renewal can be repeated.
+    /// Fails if `key` decrypts no usable renewal, or a file cannot be replaced. The certificate
+    /// file is replaced last and atomically, so a failed renewal can be repeated.
     pub fn renew(&mut self, key: &RenewalKey) -> Result<Option<(PathBuf, String)>, PkiError> {
-        let renewed = self.identity.renewed(key);
-        let renewed = renewed.filter(|renewed| renewed.leaf().not_after >= self.not_after());
-        let Some((renewed, der)) =
-            renewed.as_ref().and_then(|identity| Some((identity, identity.chain().first()?)))
-        else {
-            return Err(PkiError::NotRenewable(self.certificate.clone()));
-        };
+        let not_renewable = || PkiError::NotRenewable(self.certificate.clone());
+        let renewed = self
+            .identity
+            .renewed(key)
+            .filter(|renewed| renewed.leaf().not_after >= self.not_after())
+            .ok_or_else(not_renewable)?;
+        let der = renewed.chain().first().ok_or_else(not_renewable)?;
 
         let mut browser_file = None;
         let path = self.certificate.with_extension("p12");
         if path.exists() {
             let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-            let (content, password) = browser::encode(&name, der, renewed.private_key())?;
-            replace(&path, &content)?;
-            browser_file = Some((path, password));
+            let file = browser::encode(&name, der, renewed.private_key())?;
+            replace(&path, &file.content)?;
+            browser_file = Some((path, file.password));
         }
 
         replace(&self.certificate, certificate_pem(der).as_bytes())?;
-        self.identity = renewed.clone();
+        self.identity = renewed;
         Ok(browser_file)
     }
 }

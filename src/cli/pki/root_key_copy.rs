@@ -44,8 +44,10 @@ impl Unlocker {
     /// Fails if the passphrase is missing or wrong, or if the file holds another kind of key.
     pub fn root_key(&mut self, path: &Path, text: &str) -> Result<RootKey, PkiError> {
         let key = self.decrypt(path, text)?;
-        let root = key.as_bytes().strip_prefix(PKCS8_PREFIX).and_then(RootKey::from_slice);
-        root.ok_or_else(|| PkiError::NotARootKeyCopy(path.to_owned()))
+        key.as_bytes()
+            .strip_prefix(PKCS8_PREFIX)
+            .and_then(RootKey::from_slice)
+            .ok_or_else(|| PkiError::NotARootKeyCopy(path.to_owned()))
     }
 }
 

@@ -55,11 +55,11 @@ fn summary(der: &CertificateDer<'_>) -> Result<CertificateSummary, PkiError> {
         } else if let GeneralName::DNSName(host) = name {
             hosts.push((*host).to_owned());
         } else if let GeneralName::IPAddress(bytes) = name {
-            hosts.push(address(bytes));
+            hosts.push(format_ip_address(bytes));
         }
     }
 
-    let millis = |seconds: i64| {
+    let timestamp_from_seconds = |seconds: i64| {
         Timestamp::from_millis(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
     };
     Ok(CertificateSummary {
@@ -70,12 +70,12 @@ fn summary(der: &CertificateDer<'_>) -> Result<CertificateSummary, PkiError> {
         is_ca: certificate.is_ca(),
         uris,
         hosts,
-        not_before: millis(certificate.validity().not_before.timestamp()),
-        not_after: millis(certificate.validity().not_after.timestamp()),
+        not_before: timestamp_from_seconds(certificate.validity().not_before.timestamp()),
+        not_after: timestamp_from_seconds(certificate.validity().not_after.timestamp()),
     })
 }
 
-fn address(bytes: &[u8]) -> String {
+fn format_ip_address(bytes: &[u8]) -> String {
     if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
         IpAddr::from(v4).to_string()
     } else if let Ok(v6) = <[u8; 16]>::try_from(bytes) {

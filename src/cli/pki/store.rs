@@ -45,8 +45,9 @@ holdfast_core::named_enum! {
 }
 
 impl CaKind {
-    /// The CAs whose keys are needed to issue a server's certificate. The server also receives the
-    /// secret with which it renews the certificates of users.
+    /// The CAs whose keys are needed to issue a server's certificate. The operator CA is included
+    /// because a server also receives a secret derived from that CA's key, with which the server
+    /// renews the certificates of users.
     pub const FOR_SERVERS: [Self; 2] = [Self::Node, Self::Operator];
 }
 
@@ -131,8 +132,10 @@ impl Pki {
             let path = self.ca_key_path(*kind);
             let text = read_private(&path)?;
             if is_encrypted(&text) {
-                let key = unlocker.decrypt(&path, &text)?.to_pem("PRIVATE KEY", LineEnding::LF);
-                let key = key.map_err(|_| PkiError::KeyContent(path))?;
+                let key = unlocker
+                    .decrypt(&path, &text)?
+                    .to_pem("PRIVATE KEY", LineEnding::LF)
+                    .map_err(|_| PkiError::KeyContent(path))?;
                 self.unlocked.insert(*kind, key.as_str().into());
             }
         }
@@ -156,11 +159,14 @@ impl Pki {
 
     /// Returns the certificates of all three CAs in PEM, in the order of [`CaKind::ALL`].
     pub fn ca_texts(&self) -> Result<Vec<String>, PkiError> {
-        let read = |kind| {
+        let mut texts = Vec::new();
+        for kind in CaKind::ALL {
             let authority = self.authority(kind)?;
-            Ok(authority.certificates().iter().map(|der| certificate_pem(der)).collect())
-        };
-        CaKind::ALL.into_iter().map(read).collect()
+            let text: String =
+                authority.certificates().iter().map(|der| certificate_pem(der)).collect();
+            texts.push(text);
+        }
+        Ok(texts)
     }
 
     fn ca_key_path(&self, kind: CaKind) -> PathBuf {
@@ -193,7 +199,8 @@ impl Pki {
         if let Some(passphrase) = passphrase {
             let (_, der) =
                 SecretDocument::from_pem(&key).map_err(|_| PkiError::KeyContent(path.clone()))?;
-            write_new(&path, encrypt(der.as_bytes(), passphrase)?.as_bytes(), PRIVATE)?;
+            let encrypted_key = encrypt(der.as_bytes(), passphrase)?;
+            write_new(&path, encrypted_key.as_bytes(), PRIVATE)?;
             self.unlocked.insert(kind, key.as_str().into());
         } else {
             write_new(&path, key.as_bytes(), PRIVATE)?;
@@ -204,7 +211,7 @@ impl Pki {
 
     /// Loads a CA for issuing certificates. Also returns its certificate, which carries its expiry
     /// date.
-    pub(super) fn issuer(
+    pub(super) fn load_issuer(
         &self,
         kind: CaKind,
         now: Timestamp,
@@ -215,24 +222,27 @@ impl Pki {
             return Err(PkiError::CaExpired(kind.as_str()));
         }
 
-        Ok((Issuer::from_ca_cert_der(certificate, self.ca_key(kind)?)?, certificate.clone()))
+        let issuer = Issuer::from_ca_cert_der(certificate, self.load_ca_key(kind)?)?;
+        Ok((issuer, certificate.clone()))
     }
 
     /// Derives the secret from which the renewal keys of a CA's certificates are derived.
     pub(super) fn renewal_secret(&self, kind: CaKind) -> Result<RenewalSecret, PkiError> {
-        Ok(RenewalSecret::of_ca(&self.ca_key(kind)?)?)
+        Ok(RenewalSecret::of_ca(&self.load_ca_key(kind)?)?)
     }
 
-    fn ca_key(&self, kind: CaKind) -> Result<IssuerKey, PkiError> {
+    fn load_ca_key(&self, kind: CaKind) -> Result<IssuerKey, PkiError> {
         let path = self.ca_key_path(kind);
-        let key = match self.unlocked.get(&kind) {
-            Some(key) => IssuerKey::from_pem(key.expose_secret()),
-            None => match read_private(&path)? {
-                text if is_encrypted(&text) => return Err(PkiError::Locked(path)),
-                text => IssuerKey::from_pem(&text),
-            },
-        };
-        key.map_err(|_| PkiError::KeyContent(path))
+        if let Some(key) = self.unlocked.get(&kind) {
+            return IssuerKey::from_pem(key.expose_secret())
+                .map_err(|_| PkiError::KeyContent(path));
+        }
+
+        let text = read_private(&path)?;
+        if is_encrypted(&text) {
+            return Err(PkiError::Locked(path));
+        }
+        IssuerKey::from_pem(&text).map_err(|_| PkiError::KeyContent(path))
     }
 }
 
@@ -264,6 +274,8 @@ pub(super) fn ca_params(name: String, now: Timestamp, days: u32) -> CertificateP
 pub(super) fn random_serial() -> SerialNumber {
     let mut serial = *uuid::Uuid::new_v4().as_bytes();
     if let Some(first) = serial.first_mut() {
+        // Clearing the top bit makes the number positive. Setting the next bit prevents a leading
+        // zero byte, which DER would drop.
         *first = (*first & 0x7f) | 0x40;
     }
     SerialNumber::from_slice(&serial)

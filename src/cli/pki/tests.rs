@@ -150,7 +150,7 @@ fn the_ca_key_renews_an_expired_certificate_and_its_browser_file() {
 #[test]
 fn a_device_certificate_cannot_claim_the_fingerprint_of_another() {
     let fixture = TestPki::new();
-    let (issuer, _) = fixture.pki.issuer(CaKind::Agent, now()).unwrap();
+    let (issuer, _) = fixture.pki.load_issuer(CaKind::Agent, now()).unwrap();
 
     let mut params = store::base_params(now(), 1);
     let genuine = Fingerprint::of(b"genuine");
@@ -268,7 +268,7 @@ fn signer_creates_a_verifiable_keyring_and_is_never_written() {
 
     // The signer must be long-lived, because agents verify it whenever they fetch the escrow key.
     for time in [now(), days_from_now(3600)] {
-        verifier.escrow_key(&key, &parts.signer.chain, signature, time).unwrap();
+        verifier.verify_escrow_key(&key, &parts.signer.chain, signature, time).unwrap();
     }
 }
 

@@ -12,7 +12,7 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 use crate::Context;
-use crate::enrolment::ttl;
+use crate::enrolment::parse_ttl;
 
 /// Subcommands of `holdfast key controls`.
 #[derive(Debug, clap::Subcommand)]
@@ -54,7 +54,7 @@ pub struct PolicyArgs {
     )]
     cluster_per_hour: Option<u32>,
     /// How long an approval stays valid, such as 5m or 1h (1m to 24h)
-    #[arg(long, value_name = "TIME", value_parser = ttl)]
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     approval_ttl: Option<Duration>,
     /// Device groups whose keys need a second person's approval
     ///
@@ -95,7 +95,7 @@ pub enum MassRecoveryCommand {
     /// In two-person mode, this needs a second administrator.
     Start {
         /// Duration, such as 30m or 4h (5m to 24h)
-        #[arg(long = "for", value_name = "TIME", default_value = "4h", value_parser = ttl)]
+        #[arg(long = "for", value_name = "TIME", default_value = "4h", value_parser = parse_ttl)]
         duration: Duration,
         /// Reason for the mass recovery; shown in the status and the audit log
         #[arg(long)]
@@ -110,7 +110,8 @@ pub(super) async fn run(context: &Context, command: ControlsCommand) -> CommandR
 
     match command {
         ControlsCommand::Show => {
-            context.printer.print(&named_status(context, &client).await?)?;
+            let view = read_named_status(context, &client).await?;
+            context.printer.print(&view)?;
         }
         ControlsCommand::Set(args) => {
             let status = client.disclosure_status().await?;
@@ -129,7 +130,7 @@ pub(super) async fn run(context: &Context, command: ControlsCommand) -> CommandR
     Ok(Exit::Ok)
 }
 
-pub(super) async fn mass_recovery(
+pub(super) async fn run_mass_recovery(
     context: &Context,
     command: MassRecoveryCommand,
 ) -> Result<(), CliError> {
@@ -138,12 +139,14 @@ pub(super) async fn mass_recovery(
     match command {
         MassRecoveryCommand::Start { duration, reason } => {
             client.start_mass_recovery(duration, &reason).await?;
-            context.printer.print(&named_status(context, &client).await?)
+            let view = read_named_status(context, &client).await?;
+            context.printer.print(&view)
         }
         MassRecoveryCommand::End => {
             let last = client.disclosure_status().await?.mass_recovery;
             let number = last.map_or(0, |last| last.number);
-            if number == 0 {
+            let was_never_started = number == 0;
+            if was_never_started {
                 return Err(CliError::new(Exit::Conflict, "no mass recovery has been started"));
             }
 
@@ -154,14 +157,19 @@ pub(super) async fn mass_recovery(
     }
 }
 
-async fn named_status(context: &Context, client: &Client) -> Result<StatusView, CliError> {
+async fn read_named_status(context: &Context, client: &Client) -> Result<StatusView, CliError> {
     let mut status = client.disclosure_status().await?;
 
-    let recovery = status.mass_recovery.iter_mut();
-    let people = recovery.flat_map(|recovery| {
-        [&mut recovery.started_by, &mut recovery.approved_by, &mut recovery.ended_by]
-    });
-    context.add_names(client, people.chain([&mut status.set_by])).await;
+    let mut people = Vec::new();
+    if let Some(recovery) = &mut status.mass_recovery {
+        people.extend([
+            &mut recovery.started_by,
+            &mut recovery.approved_by,
+            &mut recovery.ended_by,
+        ]);
+    }
+    people.push(&mut status.set_by);
+    context.add_names(client, people).await;
 
     Ok(StatusView::new(status)?)
 }
@@ -237,7 +245,8 @@ impl StatusView {
 
 impl MassRecoveryView {
     fn new(last: v1::MassRecovery, now_ms: u64) -> Self {
-        let state = if last.ended_at_ms > 0 {
+        let was_ended_early = last.ended_at_ms > 0;
+        let state = if was_ended_early {
             MassRecoveryState::Ended
         } else if now_ms < last.until_ms {
             MassRecoveryState::On
@@ -279,9 +288,10 @@ impl MassRecoveryView {
 
 impl Show for StatusView {
     fn text_output(&self) -> TextOutput {
-        let off = || "off; never started".to_owned();
-        let mass_recovery =
-            self.mass_recovery.as_ref().map_or_else(off, MassRecoveryView::describe);
+        let mass_recovery = self
+            .mass_recovery
+            .as_ref()
+            .map_or_else(|| "off; never started".to_owned(), MassRecoveryView::describe);
         let policy = &self.policy;
 
         TextOutput::new().key_values([

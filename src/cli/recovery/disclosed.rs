@@ -26,15 +26,10 @@ impl<'a> From<&'a Disclosure> for DisclosureView<'a> {
             audit_sequence: disclosure.audit.sequence,
             malformed: disclosure.malformed,
         };
-        let other = |other: &'a DisclosedKey| DisclosedKeyView {
-            recovery_key: other.recovery_key.expose_secret(),
-            key: other.key.clone().into(),
-            audit_sequence: other.audit.sequence,
-            malformed: other.malformed,
-        };
+        let others = disclosure.other_keys.iter().map(other_key_view);
 
         Self {
-            keys: requested.with_others(disclosure.other_keys.iter().map(other)),
+            keys: requested.with_others(others),
             requested,
             repeated: disclosure.repeated,
             omitted_volumes: &disclosure.omitted_volumes,
@@ -42,12 +37,25 @@ impl<'a> From<&'a Disclosure> for DisclosureView<'a> {
     }
 }
 
+/// Returns the view of a key that was disclosed together with the requested one.
+fn other_key_view(other: &DisclosedKey) -> DisclosedKeyView<'_> {
+    DisclosedKeyView {
+        recovery_key: other.recovery_key.expose_secret(),
+        key: other.key.clone().into(),
+        audit_sequence: other.audit.sequence,
+        malformed: other.malformed,
+    }
+}
+
 impl DisclosureView<'_> {
     /// Returns the warnings about the device, about each key and about the keys that are missing.
     pub(super) fn warnings(&self) -> Vec<String> {
         let list = format!("`holdfast key history --device {}`", self.requested.key.device_id);
-        let theft = self.keys.iter().find_map(|disclosed| disclosed.key.theft_warning());
-        let mut warnings = Vec::from_iter(theft);
+        let mut warnings = Vec::new();
+        if let Some(warning) = self.keys.iter().find_map(|disclosed| disclosed.key.theft_warning())
+        {
+            warnings.push(warning);
+        }
 
         for DisclosedKeyView { key, malformed, .. } in &self.keys {
             let volume = match self.keys.len() {

@@ -31,7 +31,7 @@ named_enum! {
     enum DeletionState {
         /// The servers have not confirmed any request to delete the device.
         Listed = "listed",
-        /// The waiting period has begun, now or earlier.
+        /// The waiting period has begun, either through this command or before it.
         Scheduled = "scheduled",
         /// The deletion waits for a second administrator.
         Pending = "pending",
@@ -81,19 +81,18 @@ impl Show for RetiredDevicesView {
                 dash(&device.details),
             ]
         });
-        let waiting = self.has(DeletionState::Scheduled).then(|| {
-            format!(
-                "A device and all its keys are deleted {DELETION_WAIT_DAYS} days after that was \
-                 scheduled: see `holdfast device deletions`."
-            )
-        });
+        let output = TextOutput::new().table(
+            ["device", "host name", "retired on", "newest key", "lost", "result", "details"],
+            rows,
+        );
+        if !self.has(DeletionState::Scheduled) {
+            return output;
+        }
 
-        TextOutput::new()
-            .table(
-                ["device", "host name", "retired on", "newest key", "lost", "result", "details"],
-                rows,
-            )
-            .lines(waiting)
+        output.line(format!(
+            "A device and all its keys are deleted {DELETION_WAIT_DAYS} days after that was \
+                     scheduled: see `holdfast device deletions`."
+        ))
     }
 }
 
@@ -103,16 +102,15 @@ pub(super) async fn delete(
     args: &RetiredArgs,
     reason: &str,
 ) -> CommandResult {
-    let mut view = select(client, args).await?;
-    let requested = match args.yes {
-        true => request_deletions(client, &mut view.devices, reason).await,
-        false => Ok(()),
-    };
+    let mut view = read_selected_devices(client, args).await?;
+    let outcome =
+        if args.yes { request_deletions(client, &mut view.devices, reason).await } else { Ok(()) };
 
-    // The deletions before a failure remain scheduled, so they are shown in any case.
+    // Print the result even after a failure, because the deletions that were requested before the
+    // failure remain scheduled.
     context.printer.print(&view)?;
 
-    if let Err(error) = requested {
+    if let Err(error) = outcome {
         let mut error = CliError::from(error);
         error.add_advice("then repeat the command for the devices that are only listed".to_owned());
         Err(error)
@@ -133,14 +131,19 @@ pub(super) async fn delete(
     }
 }
 
-/// Reads the selected devices, except those that were deleted or have returned in the meantime.
-async fn select(client: &Client, args: &RetiredArgs) -> Result<RetiredDevicesView, CliError> {
+/// Reads the details of the selected devices. Skips a device that was deleted, or is no longer
+/// retired, by the time its details are read.
+async fn read_selected_devices(
+    client: &Client,
+    args: &RetiredArgs,
+) -> Result<RetiredDevicesView, CliError> {
     let days =
         args.retired_days.ok_or_else(|| CliError::usage("give a device or --retired-days"))?;
 
     let mut devices = Vec::new();
     for device_id in client.retired_devices(days, args.group.as_ref()).await? {
-        let response = match client.device(device_id, false).await {
+        let allow_stale = false;
+        let response = match client.device(device_id, allow_stale).await {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             result => result?,
         };
@@ -156,7 +159,11 @@ async fn select(client: &Client, args: &RetiredArgs) -> Result<RetiredDevicesVie
             retired_at_ms: retired.at_ms,
             newest_key_ms: keys.iter().map(|key| key.escrowed_at_ms).max(),
             is_lost: device.lost.is_some(),
-            result: response.deletion.map_or(DeletionState::Listed, |_| DeletionState::Scheduled),
+            result: if response.deletion.is_some() {
+                DeletionState::Scheduled
+            } else {
+                DeletionState::Listed
+            },
             details: String::new(),
         });
     }

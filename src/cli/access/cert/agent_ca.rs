@@ -10,6 +10,9 @@ use serde::Serialize;
 
 use crate::Context;
 
+/// The number that stands for the CAs in `tls.agent_ca`. The cluster's own CAs start at 1.
+const CONFIGURED_CA_NUMBER: u32 = 0;
+
 /// Subcommands of `holdfast cert agent-ca`.
 #[derive(Debug, clap::Subcommand)]
 pub enum AgentCaCommand {
@@ -48,11 +51,12 @@ pub(super) async fn run(context: &Context, command: AgentCaCommand) -> CommandRe
 
     match command {
         AgentCaCommand::Create { replace } => {
+            // Without `--replace`, always ask for CA 1, so that the servers refuse if a CA exists.
             let last = if replace { client.agent_cas().await?.len() } else { 0 };
             let number = u32::try_from(last.saturating_add(1)).unwrap_or(u32::MAX);
 
-            let created = client.create_agent_ca(number).await.map_err(CliError::from);
-            let created = created.map_err(|mut error| {
+            let agent_ca = client.create_agent_ca(number).await.map_err(|error| {
+                let mut error = CliError::from(error);
                 if error.has_reason(ErrorReason::AgentCaNumber) && !replace {
                     error.add_advice(
                         "an agent CA already exists: --replace creates the next one".to_owned(),
@@ -61,7 +65,7 @@ pub(super) async fn run(context: &Context, command: AgentCaCommand) -> CommandRe
                 error
             })?;
 
-            context.printer.print(&AgentCaView::from(created))?;
+            context.printer.print(&AgentCaView::from(agent_ca))?;
         }
         AgentCaCommand::Withdraw { number, reason } => {
             let changed = client.deny(&DenialSubject::AgentCa(number), &reason).await?;
@@ -92,7 +96,8 @@ pub(super) async fn run(context: &Context, command: AgentCaCommand) -> CommandRe
                 })
                 .collect();
 
-            let view = AgentCasView { configured_withdrawn: is_withdrawn(0), agent_cas };
+            let configured_withdrawn = is_withdrawn(CONFIGURED_CA_NUMBER);
+            let view = AgentCasView { configured_withdrawn, agent_cas };
             context.printer.print(&view)?;
         }
     }
@@ -141,10 +146,12 @@ struct AgentCasView {
 impl Show for AgentCasView {
     fn text_output(&self) -> TextOutput {
         let rows = self.agent_cas.iter().zip(1..).map(|(ca, position)| {
-            let state = match (ca.withdrawn, position == self.agent_cas.len()) {
-                (true, _) => "withdrawn",
-                (false, true) => "signs",
-                (false, false) => "good",
+            let state = if ca.withdrawn {
+                "withdrawn"
+            } else if position == self.agent_cas.len() {
+                "signs"
+            } else {
+                "good"
             };
             let until = time(ca.not_after_ms);
             [ca.number.to_string(), ca.fingerprint.clone(), until, state.to_owned()]

@@ -54,7 +54,8 @@ pub(super) async fn run(context: &Context) -> Result<(), CliError> {
 
     let mut browser = None;
     if files.is_renewable(SystemClock.now())? {
-        browser = files.renew(&client.renewal_key().await?)?;
+        let renewal_key = client.renewal_key().await?;
+        browser = files.renew(&renewal_key)?;
     }
 
     let (browser_file, browser_password) = browser.unzip();
@@ -67,14 +68,15 @@ pub(super) async fn run(context: &Context) -> Result<(), CliError> {
         browser_password,
     })?;
 
-    present(&connection.client()?).await
+    present_certificate(&connection.client()?).await
 }
 
 /// Calls a server with the certificate that is now in the file, so that the servers stop warning
 /// about the previous one.
-async fn present(client: &Client) -> Result<(), CliError> {
-    match client.status(false).await {
-        // The data-migration role may not read the status, but the server has seen the certificate.
+async fn present_certificate(client: &Client) -> Result<(), CliError> {
+    match client.status().await {
+        // A missing role is not a failure here: the data-migration role may not read the status,
+        // but the server has still seen the certificate.
         Err(error) if !error.has_reason(ErrorReason::RoleMissing) => {
             Err(CliError::from(error).about("no server has seen this certificate yet"))
         }

@@ -54,26 +54,31 @@ pub(super) enum AuthorizationResponse {
 impl AuthorizationResponse {
     /// Parses the query of the redirect, or returns why it is not for the login with `state`.
     fn parse(query: &str, state: &str) -> Result<Self, &'static str> {
-        let field = |wanted: &str| {
-            let pair = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == wanted);
-            let is_plain = |value: &String| value.bytes().all(|byte| byte.is_ascii_graphic());
-            pair.map(|(_, value)| value.into_owned()).filter(is_plain)
-        };
+        let find_field = |name: &str| query_field(query, name);
 
         // Digests are compared, so that the time of the comparison reveals nothing about the state.
-        if field("state").is_none_or(|given| Sha256::digest(given) != Sha256::digest(state)) {
+        if find_field("state").is_none_or(|given| Sha256::digest(given) != Sha256::digest(state)) {
             return Err("another state");
         }
-        if field("error").is_some() {
+        if find_field("error").is_some() {
             return Ok(Self::Cancelled);
         }
 
         Ok(Self::Granted {
-            code: field("code").ok_or("no code")?,
-            actor: field("actor").ok_or("no actor")?,
-            expires_ms: field("expires_ms").and_then(|ms| ms.parse().ok()).ok_or("no expiry")?,
+            code: find_field("code").ok_or("no code")?,
+            actor: find_field("actor").ok_or("no actor")?,
+            expires_ms: find_field("expires_ms")
+                .and_then(|ms| ms.parse().ok())
+                .ok_or("no expiry")?,
         })
     }
+}
+
+/// Returns the first value of a query field, if it consists only of visible ASCII.
+fn query_field(query: &str, wanted: &str) -> Option<String> {
+    let (_, value) = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == wanted)?;
+    let is_plain = value.bytes().all(|byte| byte.is_ascii_graphic());
+    is_plain.then(|| value.into_owned())
 }
 
 /// A loopback listener that receives the browser's OAuth redirect during a login.
@@ -108,7 +113,8 @@ impl Callback {
                     }
                 }
                 Some(received) = connections.next() => {
-                    // A browser that prefetches pages delivers several codes. One is enough.
+                    // A browser that prefetches pages delivers several codes. One code is enough,
+                    // so any code that does not fit into the channel is dropped.
                     if let Some(answer) = received {
                         drop(answers.try_send(answer));
                     }
@@ -127,7 +133,7 @@ async fn serve_one_request(stream: TcpStream, state: &str) -> Option<Authorizati
         async move { Ok::<_, Infallible>(response) }
     });
 
-    let served = http1::Builder::new()
+    let outcome = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_READ_TIMEOUT)
         .keep_alive(false)
@@ -135,7 +141,7 @@ async fn serve_one_request(stream: TcpStream, state: &str) -> Option<Authorizati
         .await;
 
     // Ignore errors: a client that disconnects early does not need the page.
-    drop(served);
+    drop(outcome);
     received.into_inner()
 }
 

@@ -131,55 +131,71 @@ struct Target {
     /// How the output names the person or the group.
     shown: String,
     grantee: Grantee,
-    /// What the person also has the role through, as notes for the output.
+    /// Notes for the output, one for each group through which the person also has the role.
     notes: Vec<String>,
 }
 
+/// What a command does with a role.
+#[derive(Clone, Copy)]
+enum RoleChange {
+    Grant,
+    Revoke,
+}
+
 impl GrantArgs {
-    async fn target(&self, client: &Client, is_grant: bool) -> Result<Target, CliError> {
+    async fn resolve_target(
+        &self,
+        client: &Client,
+        change: RoleChange,
+    ) -> Result<Target, CliError> {
         if self.name.starts_with(Grantee::GROUP_PREFIX) {
             let grantee = self.name.parse()?;
             return Ok(Target { shown: self.name.clone(), grantee, notes: Vec::new() });
         }
 
-        let credential = match is_grant {
-            true => client.credential_for_grant(PersonName(&self.name)).await?,
-            false => client.credential(PersonName(&self.name)).await?,
+        let credential = match change {
+            RoleChange::Grant => client.credential_for_grant(PersonName(&self.name)).await?,
+            RoleChange::Revoke => client.credential(PersonName(&self.name)).await?,
         };
-
-        let role_grants =
-            credential.grants.iter().filter(|grant| grant.role() == wire::role(self.role));
-        let groups = role_grants
-            .filter(|grant| matches!(grant.grantee.parse(), Ok(Grantee::Group(_))))
-            .map(|grant| named(&grant.grantee_name, &grant.grantee, Form::Exact));
 
         let shown = match credential.identity.parse() {
             Ok(Actor::Operator(name)) => name.to_string(),
             _ => credential_text(&credential),
         };
 
-        let note = |group| format!("BUT at the last login, {shown} had this role through {group}");
-        Ok(Target {
-            grantee: credential.identity.parse()?,
-            notes: groups.map(note).collect(),
-            shown,
-        })
+        let notes = credential
+            .grants
+            .iter()
+            .filter(|grant| grant.role() == wire::role(self.role))
+            .filter(|grant| matches!(grant.grantee.parse(), Ok(Grantee::Group(_))))
+            .map(|grant| named(&grant.grantee_name, &grant.grantee, Form::Exact))
+            .map(|group| format!("BUT at the last login, {shown} had this role through {group}"))
+            .collect();
+
+        Ok(Target { grantee: credential.identity.parse()?, notes, shown })
     }
 }
 
 pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
-        GrantCommand::Grant(args) => context.printer.print(&grant(&client, args).await?)?,
+        GrantCommand::Grant(args) => {
+            let view = grant(&client, args).await?;
+            context.printer.print(&view)?;
+        }
         GrantCommand::Revoke(args) => {
-            let Target { shown, grantee, mut notes } = args.target(&client, false).await?;
-            // A script that removes a person must not see success while the role remains.
+            let Target { shown, grantee, mut notes } =
+                args.resolve_target(&client, RoleChange::Revoke).await?;
+            // At this point, each note names a group through which the person keeps the role. The
+            // command then fails below, because a script that removes a person must not see success
+            // while the role remains.
             let keeps_role = !notes.is_empty();
 
             let response = client.revoke(&grantee, args.role).await?;
             let changed = response.changed;
-            let replaced = response.replaced_changes.iter();
-            notes.extend(replaced.map(|id| format!("this replaces pending change {id}")));
+            for id in &response.replaced_changes {
+                notes.push(format!("this replaces pending change {id}"));
+            }
 
             let description = format!("role {} revoked from {shown}", args.role);
             let changed = ChangedView { what: description, changed };
@@ -194,17 +210,20 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
             }
         }
         GrantCommand::Link { names, no_login } => {
-            context.printer.print(&link(&client, &names, no_login).await?)?;
+            let view = link(&client, &names, no_login).await?;
+            context.printer.print(&view)?;
         }
         GrantCommand::Appoint(args) => {
-            context.printer.print(&appoint(context, &client, args).await?)?
+            let view = appoint(context, &client, args).await?;
+            context.printer.print(&view)?;
         }
         GrantCommand::List { search } => {
             let search = search.unwrap_or_default();
             let mut grants = if search.is_empty() { client.grants().await? } else { Vec::new() };
             context.add_names(&client, grants.iter_mut().map(|grant| &mut grant.granted_by)).await;
 
-            context.printer.print(&PeopleView::new(grants, client.credentials(&search).await?))?;
+            let credentials = client.credentials(&search).await?;
+            context.printer.print(&PeopleView::new(grants, credentials))?;
         }
     }
 
@@ -216,7 +235,8 @@ async fn grant(client: &Client, args: AddArgs) -> Result<RoleChangeView, CliErro
     let scope = DeviceScope::of(args.groups)?;
     scope.check(role)?;
 
-    let Target { shown, grantee, notes } = args.grant.target(client, true).await?;
+    let Target { shown, grantee, notes } =
+        args.grant.resolve_target(client, RoleChange::Grant).await?;
     let changed = client.grant_for(&grantee, role, &scope).await?.changed;
 
     let description = format!("{shown} has the role {role} for {scope}");
@@ -224,7 +244,7 @@ async fn grant(client: &Client, args: AddArgs) -> Result<RoleChangeView, CliErro
 }
 
 /// Returns the identities of all credentials of one person.
-async fn person(
+async fn resolve_identities(
     client: &Client,
     names: &[String],
     no_login: bool,
@@ -234,23 +254,27 @@ async fn person(
         identities.push(client.credential(PersonName(name)).await?.identity);
     }
 
-    // A forgotten login would make its owner count as two people.
+    // Require either a login or an explicit `--no-login`. If a login were left out by mistake, its
+    // owner would count as two people.
     let has_login =
         identities.iter().any(|identity| matches!(identity.parse(), Ok(Actor::Oidc(_))));
-    if has_login == no_login {
-        return Err(CliError::usage(match has_login {
-            true => "--no-login cannot be combined with a login",
-            false => "name the person's login too, as login/NAME, or give --no-login",
-        }));
+    if has_login && no_login {
+        return Err(CliError::usage("--no-login cannot be combined with a login"));
+    }
+    if !has_login && !no_login {
+        return Err(CliError::usage(
+            "name the person's login too, as login/NAME, or give --no-login",
+        ));
     }
 
     Ok(identities)
 }
 
 async fn link(client: &Client, names: &[String], no_login: bool) -> Result<ChangedView, CliError> {
-    let identities = person(client, names, no_login).await?;
+    let identities = resolve_identities(client, names, no_login).await?;
     let description = format!("one person has exactly {}", identities.join(", "));
-    Ok(ChangedView { what: description, changed: client.link_credentials(identities).await? })
+    let changed = client.link_credentials(identities).await?;
+    Ok(ChangedView { what: description, changed })
 }
 
 async fn appoint(
@@ -259,9 +283,11 @@ async fn appoint(
     args: AppointArgs,
 ) -> Result<ChangedView, CliError> {
     let identity = client.credential(PersonName(&args.name)).await?.identity;
-    let link = match args.link.is_empty() && !args.no_login {
-        true => Vec::new(),
-        false => person(client, &[args.link, vec![args.name]].concat(), args.no_login).await?,
+    let link = if args.link.is_empty() && !args.no_login {
+        Vec::new()
+    } else {
+        let names = [args.link, vec![args.name]].concat();
+        resolve_identities(client, &names, args.no_login).await?
     };
 
     let root = match &args.key_file {

@@ -63,11 +63,12 @@ struct UnlockedView {
 
 impl Show for UnlockedView {
     fn text_output(&self) -> TextOutput {
-        let state = |is_paused| if is_paused { "still paused" } else { "not paused" }.to_owned();
+        let describe_pause =
+            |is_paused| if is_paused { "still paused" } else { "not paused" }.to_owned();
         TextOutput::new().key_values([
             ("account", format!("{}, {}", self.display_name, self.login)),
-            ("internal port", state(self.internal_port_paused)),
-            ("self-service port", state(self.self_service_port_paused)),
+            ("internal port", describe_pause(self.internal_port_paused)),
+            ("self-service port", describe_pause(self.self_service_port_paused)),
         ])
     }
 }

@@ -27,7 +27,7 @@ pub enum ServiceTokenCommand {
         /// Service account, as service/NAME
         account: String,
         /// Lifetime of the token, such as 24h or 180d (1m to 366d)
-        #[arg(long, default_value = "90d", value_parser = crate::enrolment::ttl)]
+        #[arg(long, default_value = "90d", value_parser = crate::enrolment::parse_ttl)]
         ttl: Duration,
         /// Write the token to this new, owner-only file instead of printing it
         #[arg(long, value_name = "FILE")]
@@ -52,10 +52,11 @@ pub(super) async fn run(context: &Context, command: ServiceTokenCommand) -> Comm
             let token = service_token::generate(&mut system_rng());
             let digest = service_token::digest(&token);
 
-            let issued = client.issue_service_token(&account, &digest, ttl).await;
-            // Only this process has the token, so it cannot be shown after the approval.
-            let pending = issued.as_ref().is_err_and(|error| error.is_pending());
-            if issued.is_ok() || pending {
+            let outcome = client.issue_service_token(&account, &digest, ttl).await;
+            // Output the token even if it still awaits approval. Only this process has the token,
+            // so it could not be shown after the approval.
+            let pending = outcome.as_ref().is_err_and(|error| error.is_pending());
+            if outcome.is_ok() || pending {
                 if let Some(file) = file {
                     file.write(token.as_bytes())?;
                 }
@@ -69,17 +70,21 @@ pub(super) async fn run(context: &Context, command: ServiceTokenCommand) -> Comm
                 })?;
             }
 
-            issued?;
+            outcome?;
         }
         ServiceTokenCommand::List => {
-            let tokens = client.service_tokens().await?.into_iter().map(|token| TokenView {
-                token_id: token.token_id,
-                account: token.account,
-                issued_by: token.issued_by,
-                issued_at_ms: token.issued_at_ms,
-                expires_at_ms: token.expires_at_ms,
-            });
-            let mut tokens: Vec<_> = tokens.collect();
+            let mut tokens: Vec<_> = client
+                .service_tokens()
+                .await?
+                .into_iter()
+                .map(|token| TokenView {
+                    token_id: token.token_id,
+                    account: token.account,
+                    issued_by: token.issued_by,
+                    issued_at_ms: token.issued_at_ms,
+                    expires_at_ms: token.expires_at_ms,
+                })
+                .collect();
 
             context.add_names(&client, tokens.iter_mut().map(|token| &mut token.issued_by)).await;
             context.printer.print(&TokensView { tokens })?;
@@ -113,10 +118,12 @@ impl Show for NewTokenView<'_> {
             None => ("token", self.token.unwrap_or_default().to_owned()),
         };
         let fields = [("account", self.account.clone()), ("id", self.token_id.to_string()), token];
-        TextOutput::new().key_values(fields).line(match self.pending {
-            true => "Keep the token: it cannot be shown again, and works once it is approved.",
-            false => "Keep the token: it cannot be shown again.",
-        })
+        let advice = if self.pending {
+            "Keep the token: it cannot be shown again, and works once it is approved."
+        } else {
+            "Keep the token: it cannot be shown again."
+        };
+        TextOutput::new().key_values(fields).line(advice)
     }
 }
 

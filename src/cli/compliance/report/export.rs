@@ -48,24 +48,24 @@ pub(super) async fn run(context: &Context, args: ExportArgs) -> CommandResult {
         _ => ExportSink::directory(&args.to)?,
     };
 
-    let export = context.connection.client()?.export_reports(args.stale).await;
-    let mut export = export.map_err(|error| with_stale_hint(error, args.stale))?;
-    check(&export.tables)?;
+    let mut export = context
+        .connection
+        .client()?
+        .export_reports(args.stale)
+        .await
+        .map_err(|error| with_stale_hint(error, args.stale))?;
+    check_names(&export.tables)?;
     out.begin(&export.tables)?;
 
-    let mut line_counts = vec![0; export.tables.len()];
+    let mut line_counts = vec![0_u64; export.tables.len()];
     while let Some(part) = export.next().await? {
         for line in &part {
-            let index = usize::try_from(line.table).ok();
-            let table =
-                index.and_then(|index| export.tables.get(index).zip(line_counts.get_mut(index)));
-            let fits =
-                |(table, _): &(&v1::ExportedTable, _)| table.columns.len() == line.cells.len();
-            let Some((table, count)) = table.filter(fits) else {
-                return Err(CliError::failed(
-                    "the server sent a line that fits none of its tables",
-                ));
-            };
+            let index = usize::try_from(line.table).map_err(|_| unknown_line_error())?;
+            let table = export.tables.get(index).ok_or_else(unknown_line_error)?;
+            let count = line_counts.get_mut(index).ok_or_else(unknown_line_error)?;
+            if table.columns.len() != line.cells.len() {
+                return Err(unknown_line_error());
+            }
 
             out.add(table, &line.cells)?;
             *count += 1;
@@ -80,19 +80,24 @@ pub(super) async fn run(context: &Context, args: ExportArgs) -> CommandResult {
     Ok(Exit::Ok)
 }
 
+/// Creates the error for an exported line without a matching table.
+fn unknown_line_error() -> CliError {
+    CliError::failed("the server sent a line that fits none of its tables")
+}
+
 /// Rejects exported table and column names that contain anything but lowercase letters and
 /// underscores. They come from the server and become part of SQL statements and paths.
-fn check(tables: &[v1::ExportedTable]) -> Result<(), CliError> {
-    let columns = tables.iter().flat_map(|table| &table.columns).map(|column| &column.name);
-    let mut names = tables.iter().map(|table| &table.name).chain(columns);
-    let is_plain = |name: &String| {
-        !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
-    };
+fn check_names(tables: &[v1::ExportedTable]) -> Result<(), CliError> {
+    let column_names = tables.iter().flat_map(|table| &table.columns).map(|column| &column.name);
+    let table_names = tables.iter().map(|table| &table.name);
 
-    match names.find(|name| !is_plain(name)) {
-        None => Ok(()),
-        Some(name) => Err(CliError::failed(format!("the server names a table or column {name:?}"))),
+    for name in table_names.chain(column_names) {
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+        if name.is_empty() || !is_plain {
+            return Err(CliError::failed(format!("the server names a table or column {name:?}")));
+        }
     }
+    Ok(())
 }
 
 enum ExportSink {
@@ -100,23 +105,23 @@ enum ExportSink {
     Directory { to: PathBuf, staging: TempDir, files: BTreeMap<String, BufWriter<File>> },
 }
 
-fn sql(path: &Path) -> impl Fn(rusqlite::Error) -> CliError {
+fn sql_error(path: &Path) -> impl Fn(rusqlite::Error) -> CliError {
     move |error| CliError::failed(format!("{}: {error}", path.display()))
 }
 
-fn io(path: &Path) -> impl Fn(std::io::Error) -> CliError {
+fn io_error(path: &Path) -> impl Fn(std::io::Error) -> CliError {
     move |error| CliError::failed(format!("{}: {error}", path.display()))
 }
 
 impl ExportSink {
     fn database(to: &Path) -> Result<Self, CliError> {
         let file = OutFile::create(to)?;
-        let database = Connection::open(file.content_path()).map_err(sql(to))?;
+        let database = Connection::open(file.content_path()).map_err(sql_error(to))?;
 
         // No journal is needed, because the file gets its final name only when it is complete.
         database
             .execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN")
-            .map_err(sql(to))?;
+            .map_err(sql_error(to))?;
 
         Ok(Self::Database { file, database })
     }
@@ -126,11 +131,10 @@ impl ExportSink {
 
         // The export shows who uses which device and who read which key, so other local users must
         // not read it.
-        let mut builder = tempfile::Builder::new();
-        let staging =
-            builder.permissions(Permissions::from_mode(0o700)).tempdir_in(directory_of(to));
-        let staging =
-            staging.map_err(|error| CliError::usage(format!("{}: {error}", to.display())))?;
+        let staging = tempfile::Builder::new()
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(directory_of(to))
+            .map_err(|error| CliError::usage(format!("{}: {error}", to.display())))?;
 
         Ok(Self::Directory { to: to.to_owned(), staging, files: BTreeMap::new() })
     }
@@ -139,22 +143,16 @@ impl ExportSink {
         for table in tables {
             match self {
                 Self::Database { file, database } => {
-                    let column = |column: &v1::ExportedColumn| {
-                        format!(
-                            "{} {}",
-                            column.name,
-                            if column.numbers { "INTEGER" } else { "TEXT" }
-                        )
-                    };
-                    let columns: Vec<_> = table.columns.iter().map(column).collect();
+                    let columns: Vec<_> = table.columns.iter().map(column_definition).collect();
                     let create = format!("CREATE TABLE {} ({})", table.name, columns.join(", "));
-                    database.execute(&create, ()).map_err(sql(file.path()))?;
+                    database.execute(&create, ()).map_err(sql_error(file.path()))?;
                 }
                 Self::Directory { staging, files, .. } => {
                     let path = staging.path().join(format!("{}.csv", table.name));
-                    let mut file = BufWriter::new(File::create_new(&path).map_err(io(&path))?);
+                    let mut file =
+                        BufWriter::new(File::create_new(&path).map_err(io_error(&path))?);
                     let head = Csv::header(table.columns.iter().map(|column| &column.name));
-                    file.write_all(&head.into_bytes()).map_err(io(&path))?;
+                    file.write_all(&head.into_bytes()).map_err(io_error(&path))?;
 
                     files.insert(table.name.clone(), file);
                 }
@@ -167,7 +165,7 @@ impl ExportSink {
     fn add(&mut self, table: &v1::ExportedTable, cells: &[v1::ReportCell]) -> Result<(), CliError> {
         match self {
             Self::Database { file, database } => {
-                let failed = sql(file.path());
+                let failed = sql_error(file.path());
                 let placeholders = vec!["?"; cells.len()].join(", ");
                 let insert = format!("INSERT INTO {} VALUES ({placeholders})", table.name);
                 let mut insert = database.prepare_cached(&insert).map_err(&failed)?;
@@ -177,7 +175,7 @@ impl ExportSink {
                 if let Some(file) = files.get_mut(&table.name) {
                     let mut line = Csv::default();
                     line.line(cells.iter().map(csv_cell));
-                    file.write_all(&line.into_bytes()).map_err(io(to))?;
+                    file.write_all(&line.into_bytes()).map_err(io_error(to))?;
                 }
             }
         }
@@ -188,24 +186,30 @@ impl ExportSink {
     fn finish(self) -> Result<(), CliError> {
         match self {
             Self::Database { file, database } => {
-                database.execute_batch("COMMIT").map_err(sql(file.path()))?;
-                database.close().map_err(|(_, error)| sql(file.path())(error))?;
+                database.execute_batch("COMMIT").map_err(sql_error(file.path()))?;
+                database.close().map_err(|(_, error)| sql_error(file.path())(error))?;
                 file.finish()
             }
             Self::Directory { to, staging, files } => {
-                let failed = io(&to);
+                let failed = io_error(&to);
                 for file in files.into_values() {
                     let file = file.into_inner().map_err(|error| failed(error.into_error()))?;
                     file.sync_all().map_err(&failed)?;
                 }
 
                 std::fs::rename(staging.path(), &to).map_err(&failed)?;
-                // The directory has been renamed, so there is nothing to clean up.
+                // The directory has been renamed, so stop `TempDir` from trying to delete it.
                 drop(staging.keep());
                 sync_directory(&to).map_err(failed)
             }
         }
     }
+}
+
+/// Returns the SQL definition of a column.
+fn column_definition(column: &v1::ExportedColumn) -> String {
+    let sql_type = if column.numbers { "INTEGER" } else { "TEXT" };
+    format!("{} {sql_type}", column.name)
 }
 
 fn csv_cell(cell: &v1::ReportCell) -> report::Cell {
@@ -301,9 +305,9 @@ mod tests {
 
     #[test]
     fn path_traversal_and_sql_injection_in_names_are_rejected() {
-        assert!(check(&[table("devices", "device_id")]).is_ok());
+        assert!(check_names(&[table("devices", "device_id")]).is_ok());
         for (name, column) in [("../x", "a"), ("a", "a TEXT); DROP TABLE a; --"), ("", "a")] {
-            assert!(check(&[table(name, column)]).is_err(), "{name} {column}");
+            assert!(check_names(&[table(name, column)]).is_err(), "{name} {column}");
         }
     }
 }

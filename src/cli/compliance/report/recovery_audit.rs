@@ -79,8 +79,12 @@ pub(super) async fn run(context: &Context, args: AuditArgs) -> CommandResult {
         ..Default::default()
     };
 
-    let report = context.connection.client()?.recovery_audit(&request).await;
-    let report = report.map_err(|error| with_stale_hint(error, args.stale))?;
+    let report = context
+        .connection
+        .client()?
+        .recovery_audit(&request)
+        .await
+        .map_err(|error| with_stale_hint(error, args.stale))?;
 
     if let Some(notice) = archived_notice(report.head.archived_sequence) {
         context.printer.progress(notice);

@@ -51,9 +51,10 @@ impl FileRow {
     }
 }
 
-/// Prints each row with the ids of its computer's imported keys, or with the reason for a doubt.
+/// Prints each row with the ids of its computer's imported keys. A doubtful row gets a note with
+/// the reason instead.
 pub(super) async fn plan(context: &Context, client: &Client, file: &Path) -> CommandResult {
-    let rows = read(file, &[COMPUTER, USER])?;
+    let rows = read_rows(file, &[COMPUTER, USER])?;
     let requests: Vec<_> = rows.iter().map(FileRow::without_ids).collect();
     let mut plans = client.plan_key_assignments(&requests).await?;
     hold_back_shared_devices(&rows, &mut plans);
@@ -67,19 +68,19 @@ pub(super) async fn plan(context: &Context, client: &Client, file: &Path) -> Com
         csv.end();
     }
 
-    context.printer.raw(&csv.into_bytes())?;
+    context.printer.print_raw(&csv.into_bytes())?;
 
-    let held_back = plans.iter().filter(|plan| plan.key_ids.is_empty()).count();
+    let held_back_count = plans.iter().filter(|plan| plan.key_ids.is_empty()).count();
     context.printer.progress(format!(
-        "rows with key ids: {}, held back: {held_back}. Nothing is assigned yet: check the \
+        "rows with key ids: {}, held back: {held_back_count}. Nothing is assigned yet: check the \
          output, and pass it to `holdfast device user apply`",
-        rows.len() - held_back
+        rows.len() - held_back_count
     ));
-    Ok(if held_back == 0 { Exit::Ok } else { Exit::Partial })
+    Ok(if held_back_count == 0 { Exit::Ok } else { Exit::Partial })
 }
 
 /// Holds back the rows of each device for which the file names several users. The servers cannot
-/// notice those, because they get the file in parts.
+/// detect this case, because they receive the file in parts.
 fn hold_back_shared_devices(rows: &[FileRow], plans: &mut [v1::PlannedKeyAssignment]) {
     let mut users = BTreeMap::<String, BTreeSet<String>>::new();
     for (row, plan) in rows.iter().zip(&*plans) {
@@ -97,7 +98,7 @@ fn hold_back_shared_devices(rows: &[FileRow], plans: &mut [v1::PlannedKeyAssignm
 
 /// Assigns the keys of the rows that have key ids.
 pub(super) async fn apply(context: &Context, client: &Client, file: &Path) -> CommandResult {
-    let (rows, rows_without_ids): (Vec<_>, Vec<_>) = read(file, &[COMPUTER, USER, KEY_IDS])?
+    let (rows, rows_without_ids): (Vec<_>, Vec<_>) = read_rows(file, &[COMPUTER, USER, KEY_IDS])?
         .into_iter()
         .partition(|row| !row.key_ids.is_empty());
     let requests: Vec<_> = rows.iter().map(FileRow::with_ids).collect();
@@ -140,7 +141,7 @@ pub(super) async fn apply(context: &Context, client: &Client, file: &Path) -> Co
 }
 
 /// Reads the rows of a file that must have the `required` columns.
-fn read(file: &Path, required: &[&str]) -> Result<Vec<FileRow>, CliError> {
+fn read_rows(file: &Path, required: &[&str]) -> Result<Vec<FileRow>, CliError> {
     let name = file.display();
     let text = holdfast_core::fs::text::read(file, MAX_FILE_BYTES)
         .map_err(|error| CliError::usage(format!("cannot read {name}: {error}")))?;
@@ -148,12 +149,13 @@ fn read(file: &Path, required: &[&str]) -> Result<Vec<FileRow>, CliError> {
 }
 
 fn parse(text: &str, required: &[&str]) -> Result<Vec<FileRow>, CliError> {
-    let records = csv_records(text).map_err(|error| CliError::usage(error.to_string()))?;
-    let mut records = records.into_iter();
+    let mut records =
+        csv_records(text).map_err(|error| CliError::usage(error.to_string()))?.into_iter();
     let header = records.next().map(|record| record.cells).unwrap_or_default();
 
-    let column = |name: &str| header.iter().position(|title| title.eq_ignore_ascii_case(name));
-    if let Some(missing) = required.iter().find(|name| column(name).is_none()) {
+    let column_index =
+        |name: &str| header.iter().position(|title| title.eq_ignore_ascii_case(name));
+    if let Some(missing) = required.iter().find(|name| column_index(name).is_none()) {
         let advice = match *missing {
             KEY_IDS => "run `holdfast device user plan` first, and apply its output",
             _ => "the first line must name the columns computer and user",
@@ -171,13 +173,14 @@ fn parse(text: &str, required: &[&str]) -> Result<Vec<FileRow>, CliError> {
             )));
         }
 
-        let cell = |name| column(name).and_then(|at| record.cells.get(at)).cloned();
-        let key_ids = cell(KEY_IDS).unwrap_or_default();
+        let cell_in_column =
+            |name| column_index(name).and_then(|index| record.cells.get(index)).cloned();
+        let key_ids = cell_in_column(KEY_IDS).unwrap_or_default();
         rows.push(FileRow {
             number: record.row,
-            computer: cell(COMPUTER).unwrap_or_default(),
-            user: cell(USER).unwrap_or_default(),
-            device_id: cell(DEVICE_ID).unwrap_or_default(),
+            computer: cell_in_column(COMPUTER).unwrap_or_default(),
+            user: cell_in_column(USER).unwrap_or_default(),
+            device_id: cell_in_column(DEVICE_ID).unwrap_or_default(),
             key_ids: key_ids.split_whitespace().map(str::to_owned).collect(),
         });
     }
@@ -221,13 +224,6 @@ impl Show for ApplyView {
         let skipped = self.skipped.iter().map(|SkippedRow { row, computer, reason }| {
             format!("row {row} ({computer}) is skipped: {reason}")
         });
-        let pending = (self.pending_changes > 0).then(|| {
-            format!(
-                "changes that a second administrator has to approve: {} (`holdfast approval \
-                 change list`)",
-                self.pending_changes
-            )
-        });
 
         let counts = [
             ("rows assigned", self.assigned),
@@ -237,7 +233,16 @@ impl Show for ApplyView {
             ("rows skipped", self.skipped.len()),
         ];
         let counts = counts.map(|(label, count)| (label, count.to_string()));
-        TextOutput::new().lines(skipped).key_values(counts).lines(pending)
+        let output = TextOutput::new().lines(skipped).key_values(counts);
+        if self.pending_changes == 0 {
+            return output;
+        }
+
+        output.line(format!(
+            "changes that a second administrator has to approve: {} (`holdfast approval change \
+                     list`)",
+            self.pending_changes
+        ))
     }
 }
 

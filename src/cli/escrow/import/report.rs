@@ -1,4 +1,5 @@
-//! The report of an import. Each of its lists can be as long as the input, so none is in memory.
+//! The report of an import. Each of its lists can be as long as the input, so the lists are kept in
+//! temporary files instead of in memory.
 
 use std::io::{self, BufWriter, Write};
 
@@ -16,8 +17,8 @@ use super::send::{PendingKey, SentKey, spill_error};
 
 /// Maximum number of lines per list in the text output of an import. JSON output is complete.
 const MAX_LISTED_LINES: usize = 20;
-/// The API's name of a key's time. Each system records when it received a key, so two correct
-/// sources often differ in it.
+/// The API's name for the field with a key's time. Each system records when it received a key, so
+/// two correct sources often have different times for one key.
 const TIME_FIELD: &str = "time";
 
 /// Output of `holdfast key import`: the counts and problems for the keys of all sources.
@@ -81,8 +82,10 @@ struct DifferenceView {
 impl DifferenceView {
     fn line(&self, label: &str) -> String {
         let Self { place, protector_id, field, imported, .. } = self;
-        let stored = self.stored.as_ref().filter(|stored| !stored.is_empty());
-        let stored = stored.map(|stored| format!(" instead of {stored}")).unwrap_or_default();
+        let stored = match &self.stored {
+            Some(stored) if !stored.is_empty() => format!(" instead of {stored}"),
+            _ => String::new(),
+        };
         format!("{label}: {place}: key {}: {field}: {imported}{stored}", protector_id.prefix())
     }
 }
@@ -155,23 +158,25 @@ impl ImportView {
             dry_run,
             keys: merged.keys.len(),
             computers: merged.computers,
-            refused: convert(merged.refused, |key| RefusedView {
+            refused: convert_to_views(merged.refused, |key| RefusedView {
                 place: key.location.to_string(),
                 computer: key.computer,
                 protector_id: key.protector,
                 why: key.reason,
             })?,
-            withheld: convert(merged.listed, |key| {
+            withheld: convert_to_views(merged.listed, |key| {
                 NamedKeyView::new(&key.location, &key.computer, Some(key.protector))
             })?,
-            shared: convert(merged.shared, |key| SharedView {
+            shared: convert_to_views(merged.shared, |key| SharedView {
                 place: key.location.to_string(),
                 computer: key.other.qualified_name(),
                 protector_id: key.protector,
                 imported_under: key.kept.qualified_name(),
             })?,
-            without_key: convert(merged.without_key, |computer| computer.qualified_name())?,
-            short: convert(merged.incomplete, |short| ShortView {
+            without_key: convert_to_views(merged.without_key, |computer| {
+                computer.qualified_name()
+            })?,
+            short: convert_to_views(merged.incomplete, |short| ShortView {
                 source: short.source.to_string(),
                 what: short.symptom,
                 wanted: short.remedy,
@@ -189,13 +194,13 @@ impl ImportView {
     pub(super) fn prepare(&mut self, mut found_key: FoundKey) -> Option<PendingKey> {
         let location = found_key.location.clone();
         let computer = found_key.computer.name.clone();
-        let place = || location.to_string();
+        let format_location = || location.to_string();
         let protector_id = found_key.protector;
 
         if let Some(description) = found_key.repaired.take() {
             let computer = computer.clone();
             self.repaired.push(RepairedView {
-                place: place(),
+                place: format_location(),
                 computer,
                 protector_id,
                 what: description,
@@ -208,13 +213,13 @@ impl ImportView {
         match PendingKey::new(found_key, &mut self.notes) {
             Ok(key) => {
                 if protector_id.is_none() {
-                    self.without_id.push(WithoutIdView { place: place(), computer });
+                    self.without_id.push(WithoutIdView { place: format_location(), computer });
                 }
                 Some(key)
             }
             Err(reason) => {
                 self.refused.push(RefusedView {
-                    place: place(),
+                    place: format_location(),
                     computer,
                     protector_id,
                     why: reason,
@@ -225,13 +230,15 @@ impl ImportView {
     }
 
     /// Records the outcome of a key that was sent.
-    pub(super) fn count(&mut self, sent: SentKey) {
+    pub(super) fn record_outcome(&mut self, sent: SentKey) {
         let SentKey { location: place, computer, protector, outcome, differences } = sent;
         for difference in differences {
             let is_time = difference.field == TIME_FIELD;
             let list = match difference.resolution() {
                 ImportResolution::Filled => {
-                    self.fills_more_than_times |= !is_time;
+                    if !is_time {
+                        self.fills_more_than_times = true;
+                    }
                     &mut self.filled
                 }
                 ImportResolution::Kept if is_time => &mut self.differing_times,
@@ -279,49 +286,74 @@ impl ImportView {
 
     /// Fails if a list is incomplete because its temporary file could not be written.
     pub(super) fn check(&self) -> Result<(), SpillError> {
-        self.repaired.check().and(self.refused.check()).and(self.withheld.check())?;
-        self.deleted.check().and(self.shared.check()).and(self.without_id.check())?;
-        self.without_key.check().and(self.short.check()).and(self.notes.check())?;
-        self.filled.check().and(self.differing.check()).and(self.differing_times.check())?;
-        self.corrected.check().and(self.pending.check())?;
-        self.missing.as_ref().map_or(Ok(()), SpillList::check)
+        self.repaired.check()?;
+        self.refused.check()?;
+        self.withheld.check()?;
+        self.deleted.check()?;
+        self.shared.check()?;
+        self.without_id.check()?;
+        self.without_key.check()?;
+        self.short.check()?;
+        self.notes.check()?;
+        self.filled.check()?;
+        self.differing.check()?;
+        self.differing_times.check()?;
+        self.corrected.check()?;
+        self.pending.check()?;
+        if let Some(missing) = &self.missing {
+            missing.check()?;
+        }
+        Ok(())
     }
 
     pub(super) fn exit(&self) -> Exit {
-        match &self.missing {
-            _ if self.proposals.iter().any(|proposal| proposal.is_required) => Exit::Usage,
-            _ if !self.short.is_empty() => Exit::Partial,
-            Some(missing) if !missing.is_empty() || self.fills_more_than_times => Exit::Conflict,
-            _ if !self.differing.is_empty() => Exit::Conflict,
-            _ if !self.refused.is_empty() || self.has_uncompared_keys() => Exit::Partial,
-            _ if !self.pending.is_empty() => Exit::Pending,
-            _ => Exit::Ok,
+        let servers_lack_data = self
+            .missing
+            .as_ref()
+            .is_some_and(|missing| !missing.is_empty() || self.fills_more_than_times);
+
+        if self.proposals.iter().any(|proposal| proposal.is_required) {
+            Exit::Usage
+        } else if !self.short.is_empty() {
+            Exit::Partial
+        } else if servers_lack_data || !self.differing.is_empty() {
+            Exit::Conflict
+        } else if !self.refused.is_empty() || self.has_uncompared_keys() {
+            Exit::Partial
+        } else if !self.pending.is_empty() {
+            Exit::Pending
+        } else {
+            Exit::Ok
         }
     }
 
-    /// Prints the report. [`Printer::print`] would hold all of the JSON in memory.
+    /// Prints the report. [`Printer::print`] is not used, because it would hold all of the JSON in
+    /// memory.
     pub(super) fn print(&self, printer: Printer) -> Result<(), CliError> {
         self.check().map_err(spill_error)?;
         if printer.format() != Format::Json {
-            return printer.raw(self.text().map_err(spill_error)?.as_str().as_bytes());
+            return printer.print_raw(self.text().map_err(spill_error)?.as_str().as_bytes());
         }
 
+        self.write_json(printer).map_err(|error| CliError::failed(error.to_string()))
+    }
+
+    /// Streams the report to standard output as JSON.
+    fn write_json(&self, printer: Printer) -> io::Result<()> {
         let mut output = BufWriter::new(Output(printer));
-        let written = serde_json::to_writer_pretty(&mut output, self).map_err(io::Error::from);
-        let written = written.and_then(|()| writeln!(output)).and_then(|()| output.flush());
-        written.map_err(|error| CliError::failed(error.to_string()))
+        serde_json::to_writer_pretty(&mut output, self)?;
+        writeln!(output)?;
+        output.flush()
     }
 
     /// Returns the counts, and the differences from the stored keys.
     fn summary(&self) -> Result<TextOutput, SpillError> {
-        let (filled_values, filled) = match self.dry_run {
-            true => ("values to fill in", "to fill in"),
-            false => ("values filled in", "filled in"),
-        };
-        let taken = if self.dry_run { "new" } else { "imported" };
+        let filled_values = if self.dry_run { "values to fill in" } else { "values filled in" };
+        let filled_label = if self.dry_run { "to fill in" } else { "filled in" };
+        let taken_label = if self.dry_run { "new" } else { "imported" };
         let mut text = TextOutput::new().key_values([
             ("keys read", self.keys.to_string()),
-            (taken, self.taken.to_string()),
+            (taken_label, self.taken.to_string()),
             ("already stored", self.known.to_string()),
             (filled_values, self.filled.len().to_string()),
             ("values that differ", (self.differing.len() + self.pending.len()).to_string()),
@@ -335,16 +367,17 @@ impl ImportView {
             ("computers without a key", self.without_key.len().to_string()),
         ]);
 
-        text = list(text, &self.filled, |difference| difference.line(filled))?;
-        text = list(text, &self.corrected, |difference| difference.line("corrected"))?;
-        text = list(text, &self.pending, |difference| {
+        text = append_list(text, &self.filled, |difference| difference.line(filled_label))?;
+        text = append_list(text, &self.corrected, |difference| difference.line("corrected"))?;
+        text = append_list(text, &self.pending, |difference| {
             difference.line(&format!(
                 "waits for a second administrator as change {}",
                 difference.change_id
             ))
         })?;
-        text = list(text, &self.differing, |difference| difference.line("DIFFERS"))?;
-        text = list(text, &self.differing_times, |difference| difference.line("another time"))?;
+        text = append_list(text, &self.differing, |difference| difference.line("DIFFERS"))?;
+        text =
+            append_list(text, &self.differing_times, |difference| difference.line("another time"))?;
 
         if !self.differing.is_empty() || !self.differing_times.is_empty() {
             text = text.line(
@@ -359,53 +392,57 @@ impl ImportView {
     fn text(&self) -> Result<TextOutput, SpillError> {
         let mut text = self.summary()?;
 
-        text =
-            list(text, &self.refused, |RefusedView { place, computer, why: reason, .. }| {
-                format!("refused: {} {reason}", describe(&place, None, &computer))
-            })?;
-        text = list(text, &self.causes()?, |(count, cause)| match count {
+        text = append_list(
+            text,
+            &self.refused,
+            |RefusedView { place, computer, why: reason, .. }| {
+                format!("refused: {} {reason}", describe_key(&place, None, &computer))
+            },
+        )?;
+        text = append_list(text, &self.count_refusal_causes()?, |(count, cause)| match count {
             1 => format!("refused once: the key {cause}"),
             count => format!("refused {count} times: the key {cause}"),
         })?;
 
-        text = list(text, &self.withheld, |key| {
-            let key = describe(&key.place, key.protector_id, &key.computer);
+        text = append_list(text, &self.withheld, |key| {
+            let key = describe_key(&key.place, key.protector_id, &key.computer);
             format!("withheld: {key} is listed without its password")
         })?;
-        text = list(text, &self.deleted, |key| {
-            let key = describe(&key.place, key.protector_id, &key.computer);
+        text = append_list(text, &self.deleted, |key| {
+            let key = describe_key(&key.place, key.protector_id, &key.computer);
             format!("deleted in the source: {key} is imported all the same")
         })?;
-        text = list(text, &self.shared, |key| {
+        text = append_list(text, &self.shared, |key| {
             format!(
                 "below two computers: {} is also a key of {}, and is imported only under that name",
-                describe(&key.place, key.protector_id, &key.computer),
+                describe_key(&key.place, key.protector_id, &key.computer),
                 key.imported_under
             )
         })?;
 
-        text = list(
+        text = append_list(
             text,
             &self.repaired,
             |RepairedView { place, computer, what: description, .. }| {
-                format!("repaired: {}: {description}", describe(&place, None, &computer))
+                format!("repaired: {}: {description}", describe_key(&place, None, &computer))
             },
         )?;
-        text = list(text, &self.without_id, |WithoutIdView { place, computer }| {
-            let key = describe(&place, None, &computer);
+        text = append_list(text, &self.without_id, |WithoutIdView { place, computer }| {
+            let key = describe_key(&place, None, &computer);
             format!("without an id: {key} is found by its computer only")
         })?;
 
         if let Some(missing) = &self.missing {
-            text = list(text, missing, |key| {
+            text = append_list(text, missing, |key| {
                 format!("not stored: key {} of {}", key.protector_id, key.computer)
             })?;
         }
-        text = list(text, &self.without_key, |name| format!("without a key: {name}"))?;
-        text = list(text, &self.notes, |note| format!("note: {note}"))?;
-        text = list(text, &self.short, |ShortView { source, what: description, wanted }| {
-            format!("INCOMPLETE: {source}: {description}. Needed: {wanted}")
-        })?;
+        text = append_list(text, &self.without_key, |name| format!("without a key: {name}"))?;
+        text = append_list(text, &self.notes, |note| format!("note: {note}"))?;
+        text =
+            append_list(text, &self.short, |ShortView { source, what: description, wanted }| {
+                format!("INCOMPLETE: {source}: {description}. Needed: {wanted}")
+            })?;
 
         if self.has_uncompared_keys() {
             text = text.line(format!(
@@ -422,12 +459,13 @@ impl ImportView {
             ));
         }
 
-        text = self
+        text = text.lines(self.proposals.iter().map(describe_proposal));
+        let required: Vec<_> = self
             .proposals
             .iter()
-            .fold(text, |text, proposal| text.line(describe_proposal(proposal)));
-        let required: Vec<_> =
-            self.proposals.iter().filter(|proposal| proposal.is_required).map(option).collect();
+            .filter(|proposal| proposal.is_required)
+            .map(confirming_option)
+            .collect();
         if !required.is_empty() {
             text = text.line(
                 "nothing was changed, because searches depend on a proposed column. \
@@ -443,7 +481,9 @@ impl ImportView {
 
     /// Returns the number of refused keys for each cause, most frequent first. Empty if every
     /// refusal is listed individually.
-    fn causes(&self) -> Result<SpillList<(u64, String)>, SpillError> {
+    fn count_refusal_causes(&self) -> Result<SpillList<(u64, String)>, SpillError> {
+        // The list sorts in ascending order. Sorting by the bitwise complement of the count
+        // therefore puts the most frequent cause first.
         let mut counts =
             SpillList::<(u64, String)>::sorted(|(count, _), key| _ = key.number(!*count));
         if self.refused.len() <= MAX_LISTED_LINES {
@@ -455,6 +495,7 @@ impl ImportView {
             causes.push(refused?.why);
         }
 
+        // The list of causes is sorted, so equal causes are adjacent and can be counted as one run.
         let mut causes = causes.iter();
         while let Some(cause) = causes.next().transpose()? {
             let mut count = 1;
@@ -468,7 +509,7 @@ impl ImportView {
     }
 }
 
-fn convert<T: Serialize + DeserializeOwned, V: Serialize + DeserializeOwned>(
+fn convert_to_views<T: Serialize + DeserializeOwned, V: Serialize + DeserializeOwned>(
     records: SpillList<T>,
     view: impl Fn(T) -> V,
 ) -> Result<SpillList<V>, SpillError> {
@@ -479,8 +520,9 @@ fn convert<T: Serialize + DeserializeOwned, V: Serialize + DeserializeOwned>(
     Ok(views)
 }
 
-/// Appends a line for each of the first records of a list, and the number of the others.
-fn list<T: Serialize + DeserializeOwned>(
+/// Appends a line for each of the first `MAX_LISTED_LINES` records of a list, and then the number
+/// of omitted records.
+fn append_list<T: Serialize + DeserializeOwned>(
     mut text: TextOutput,
     records: &SpillList<T>,
     line: impl Fn(T) -> String,
@@ -495,11 +537,14 @@ fn list<T: Serialize + DeserializeOwned>(
     })
 }
 
-/// Returns the option that confirms a proposal. The name comes from the file, and so is quoted.
-fn option(Proposal { field, column, .. }: &Proposal) -> String {
-    match column.chars().all(|c| c.is_alphanumeric() || "._-".contains(c)) {
-        true => format!("--column {field}={column}"),
-        false => format!("--column '{field}={}'", column.replace('\'', "")),
+/// Returns the option that confirms a proposal. The column's name comes from the imported file, so
+/// it is quoted for the shell unless all its characters are safe.
+fn confirming_option(proposal: &Proposal) -> String {
+    let Proposal { field, column, .. } = proposal;
+    if column.chars().all(|c| c.is_alphanumeric() || "._-".contains(c)) {
+        format!("--column {field}={column}")
+    } else {
+        format!("--column '{field}={}'", column.replace('\'', ""))
     }
 }
 
@@ -516,14 +561,14 @@ fn describe_proposal(proposal: &Proposal) -> String {
         (true, _) => " CHECK this: many keys without an id would share one name.",
     };
 
-    let option = option(proposal);
+    let option = confirming_option(proposal);
     format!(
         "proposed: {source}: {option} (distinct values: {distinct} in {rows} \
          rows{example}).{others}{doubt}"
     )
 }
 
-fn describe(place: &str, id: Option<ProtectorId>, computer: &str) -> String {
+fn describe_key(place: &str, id: Option<ProtectorId>, computer: &str) -> String {
     let id = id.map(|id| format!(" {id}")).unwrap_or_default();
     let separator = if computer.is_empty() { "" } else { " of " };
     format!("{place}: the key{id}{separator}{computer}")
@@ -534,7 +579,7 @@ struct Output(Printer);
 
 impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.raw(bytes).map_err(|error| io::Error::other(error.to_string()))?;
+        self.0.print_raw(bytes).map_err(|error| io::Error::other(error.to_string()))?;
         Ok(bytes.len())
     }
 

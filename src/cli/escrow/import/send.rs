@@ -43,8 +43,9 @@ impl PendingKey {
     /// Prepares a key, or returns why it is refused. Anything that is left out is added to `notes`.
     pub(crate) fn new(found_key: FoundKey, notes: &mut SpillList<String>) -> Result<Self, String> {
         let host_name = found_key.computer.qualified_name();
-        let number = u32::from(found_key.protector.is_none());
-        if number > 0 && host_name.is_empty() {
+        let lacks_id = found_key.protector.is_none();
+        let number = u32::from(lacks_id);
+        if lacks_id && host_name.is_empty() {
             return Err("has neither an id nor a computer: no search could find it".to_owned());
         }
 
@@ -52,29 +53,35 @@ impl PendingKey {
         let Computer { serial_number, source_guid, source_id, .. } = &found_key.computer;
         // Machines with one name and different serial numbers or source ids are different devices.
         let identifiers = [("serial", serial_number), ("guid", source_guid), ("id", source_id)];
-        let identifiers = identifiers.into_iter().filter(|(_, value)| !value.is_empty());
-        let known_as = identifiers.fold(host_name.clone(), |known_as, (kind, value)| {
-            format!("{known_as}/{kind}/{value}")
-        });
+        let mut device_name = host_name.clone();
+        for (kind, value) in identifiers {
+            if !value.is_empty() {
+                device_name = format!("{device_name}/{kind}/{value}");
+            }
+        }
         // A key without a known computer gets a device of its own.
-        let known_as = if known_as.is_empty() { protector.to_string() } else { known_as };
+        if device_name.is_empty() {
+            device_name = protector.to_string();
+        }
 
         let serial_number = Text::serial_number("its serial number", serial_number);
         let place = found_key.location.to_string();
         let mut package = found_key.package;
-        if package.take_if(|package| !(1..=MAX_PACKAGE_BYTES).contains(&package.len())).is_some() {
+        if package.as_ref().is_some_and(|package| !(1..=MAX_PACKAGE_BYTES).contains(&package.len()))
+        {
+            package = None;
             notes.push(format!("{place}: the key package is empty or too large, and left out"));
         }
 
         let source_volume = found_key.volume.map(|volume| match volume {
             VolumeName::Guid(id) => id,
             VolumeName::Label(label) => {
-                VolumeId::new(DeviceId::of_name(&format!("{known_as}/volume/{label}")).uuid())
+                VolumeId::new(DeviceId::of_name(&format!("{device_name}/volume/{label}")).uuid())
             }
         });
 
         let key = NewImport {
-            device: DeviceId::of_name(&known_as),
+            device: DeviceId::of_name(&device_name),
             protector,
             host_name: Text::name("its computer", host_name).map_err(|error| error.to_string())?,
             serial_number: serial_number.map_err(|error| error.to_string())?,
@@ -109,7 +116,7 @@ pub(crate) async fn send_batch(
     mut pending: Vec<PendingKey>,
     mode: ImportMode,
 ) -> Result<Vec<SentKey>, CliError> {
-    let mut sent = Vec::with_capacity(pending.len());
+    let mut sent_keys = Vec::with_capacity(pending.len());
     while !pending.is_empty() {
         let mut keys = Vec::with_capacity(pending.len());
         let mut origins = Vec::with_capacity(pending.len());
@@ -120,8 +127,9 @@ pub(crate) async fn send_batch(
 
         let keys = Arc::new(keys);
         let outcomes = match client.import(Arc::clone(&keys), mode).await {
-            // A restored cluster stays sealed until its lost marks are repeated, and those need the
-            // records of the lost imports. The client has already tried the other servers.
+            // If the servers are sealed, still store the new keys. A restored cluster stays sealed
+            // until devices have been marked as lost again, and those marks need the device records
+            // that the import recreates. The client has already tried the other servers.
             Err(error) if error.has_reason(ErrorReason::Sealed) && mode != ImportMode::DryRun => {
                 client.import(Arc::clone(&keys), ImportMode::NewOnly).await?
             }
@@ -134,6 +142,8 @@ pub(crate) async fn send_batch(
         for (((place, number), mut key), (outcome, differences)) in
             origins.into_iter().zip(keys).zip(outcomes)
         {
+            // If a derived id already holds a different key, send the key again with the computer's
+            // next derived id. A key with an id of its own has the number 0, and is never retried.
             if outcome == ImportOutcome::Different && (1..MAX_KEYS_WITHOUT_ID).contains(&number) {
                 let number = number + 1;
                 key.protector = derive_key_id(key.host_name.as_str(), number);
@@ -141,10 +151,16 @@ pub(crate) async fn send_batch(
             } else {
                 let computer = key.host_name.to_string();
                 let protector = key.protector;
-                sent.push(SentKey { location: place, computer, protector, outcome, differences });
+                sent_keys.push(SentKey {
+                    location: place,
+                    computer,
+                    protector,
+                    outcome,
+                    differences,
+                });
             }
         }
     }
 
-    Ok(sent)
+    Ok(sent_keys)
 }

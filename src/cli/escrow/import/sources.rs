@@ -66,7 +66,7 @@ pub(super) struct Sources {
     /// WHAT is one of id, key, computer, domain, serial, device, time, kind, volume, drive, user,
     /// package or disclosed. NAME is the column's name or number, or in JSON and XML a path such as
     /// node.name.
-    #[arg(long = "column", value_name = "WHAT=NAME", value_parser = column)]
+    #[arg(long = "column", value_name = "WHAT=NAME", value_parser = parse_column)]
     columns: Vec<ColumnMapping>,
 }
 
@@ -105,7 +105,12 @@ pub(crate) struct SourceAccess {
     ///
     /// Use this if the certificate contains no host name, as with Samba's self-generated
     /// certificate.
-    #[arg(long, value_name = "SHA256", value_parser = fingerprint, conflicts_with = "directory_ca")]
+    #[arg(
+        long,
+        value_name = "SHA256",
+        value_parser = parse_fingerprint,
+        conflicts_with = "directory_ca"
+    )]
     pin: Option<Fingerprint>,
     /// Entra ID login URL, for a national cloud
     #[arg(long, hide = true, default_value = "https://login.microsoftonline.com")]
@@ -116,14 +121,15 @@ pub(crate) struct SourceAccess {
 }
 
 /// Parses a fingerprint as printed in error messages or by `openssl x509 -fingerprint -sha256`.
-fn fingerprint(text: &str) -> Result<Fingerprint, String> {
+fn parse_fingerprint(text: &str) -> Result<Fingerprint, String> {
     let digits = text.trim_start_matches("sha256:").replace(':', "");
-    let bytes = hex::decode(digits).ok();
-    let parsed = bytes.and_then(|bytes| Fingerprint::from_slice(&bytes).ok());
-    parsed.ok_or_else(|| "it must be a SHA-256: 64 hexadecimal digits".to_owned())
+    hex::decode(digits)
+        .ok()
+        .and_then(|bytes| Fingerprint::from_slice(&bytes).ok())
+        .ok_or_else(|| "it must be a SHA-256: 64 hexadecimal digits".to_owned())
 }
 
-fn column(text: &str) -> Result<ColumnMapping, String> {
+fn parse_column(text: &str) -> Result<ColumnMapping, String> {
     let (field, name) = text.split_once('=').ok_or("write it as id=\"Password ID\"")?;
     if !COLUMNS.contains(&field) {
         return Err(format!("{field} is none of {}", COLUMNS.join(", ")));
@@ -146,8 +152,8 @@ impl Sources {
 
         for source in &self.sources {
             if source.starts_with("ldap://") || source.starts_with("ldaps://") {
-                let password = self.access.password(&mut password)?;
-                self.directory(source, password, &mut imported).await?;
+                let password = self.access.obtain_password(&mut password)?;
+                self.read_directory(source, password, &mut imported).await?;
             } else {
                 read_file(printer, Path::new(source), &columns, &mut imported)?;
             }
@@ -155,27 +161,31 @@ impl Sources {
 
         if let Some(connection) = &self.mbam {
             let login = match &self.access.user {
-                Some(user) => Some((user.as_str(), self.access.password(&mut password)?)),
+                Some(user) => Some(sql::SqlLogin {
+                    user,
+                    password: self.access.obtain_password(&mut password)?,
+                }),
                 None => None,
             };
 
             let mut table = TableImporter::new("the database".into(), &columns);
             table.set_header(&sql::COLUMNS).map_err(CliError::failed)?;
-            let read = sql::read(connection, login, &mut imported, |imported, row| {
+            sql::read(connection, login, &mut imported, |imported, row| {
                 table.add_row(&row, imported);
-            });
-            read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
+            })
+            .await
+            .map_err(|error| CliError::failed(with_causes(&error)))?;
             table.finish(&mut imported);
         }
 
         if let Some(tenant) = &self.access.entra {
-            self.entra(tenant, printer, &columns, &mut imported).await?;
+            self.read_entra(tenant, printer, &columns, &mut imported).await?;
         }
 
         Ok(imported)
     }
 
-    async fn directory(
+    async fn read_directory(
         &self,
         address: &str,
         password: Zeroizing<String>,
@@ -185,16 +195,16 @@ impl Sources {
             ldap::LdapConfig { deleted: self.deleted, ..self.access.ldap(address, password)? };
 
         let mut directory = DirectoryImporter::new(address.into());
-        let read = ldap::read(&ldap_config, imported, |imported, entry| {
-            directory.add_entry(entry, imported)
-        });
-        read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
+        ldap::read(&ldap_config, imported, |imported, entry| directory.add_entry(entry, imported))
+            .await
+            .map_err(|error| CliError::failed(with_causes(&error)))?;
 
-        directory.finish(true, imported);
+        let is_complete = true;
+        directory.finish(is_complete, imported);
         Ok(())
     }
 
-    async fn entra(
+    async fn read_entra(
         &self,
         tenant: &str,
         printer: Printer,
@@ -208,7 +218,7 @@ impl Sources {
 
         let entra = self.access.entra(tenant)?;
         let mut first_error = None;
-        let read = graph::read(
+        graph::read(
             &entra,
             imported,
             |message| printer.progress(message),
@@ -220,40 +230,44 @@ impl Sources {
                     first_error.get_or_insert(error);
                 }
             },
-        );
+        )
+        .await
+        .map_err(|error| CliError::failed(with_causes(&error)))?;
 
-        read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
-        first_error.map_or(Ok(()), |error| Err(CliError::failed(with_causes(&error))))
+        if let Some(error) = first_error {
+            return Err(CliError::failed(with_causes(&error)));
+        }
+        Ok(())
     }
 }
 
 impl SourceAccess {
     /// Returns the password of `--user` for the import sources. It is read from `--password-file`
-    /// or prompted for once, and cached in `known`.
-    pub(crate) fn password(
+    /// or prompted for once, and stored in `cache`.
+    pub(crate) fn obtain_password(
         &self,
-        known: &mut Option<Zeroizing<String>>,
+        cache: &mut Option<Zeroizing<String>>,
     ) -> Result<Zeroizing<String>, CliError> {
-        if let Some(known) = known {
-            return Ok(known.clone());
+        if let Some(password) = cache {
+            return Ok(password.clone());
         }
 
-        let user = self.user.as_deref();
-        let user =
-            user.ok_or_else(|| CliError::usage("give --user: keys cannot be read anonymously"))?;
+        let user = self
+            .user
+            .as_deref()
+            .ok_or_else(|| CliError::usage("give --user: keys cannot be read anonymously"))?;
         let password = match &self.password_file {
-            Some(path) => secret(path)?,
-            None => {
-                let typed = rpassword::prompt_password(format!("password of {user}: "));
-                Zeroizing::new(typed.map_err(|error| {
+            Some(path) => read_secret(path)?,
+            None => rpassword::prompt_password(format!("password of {user}: "))
+                .map(Zeroizing::new)
+                .map_err(|error| {
                     CliError::usage(format!(
                         "no password can be asked for here ({error}): give --password-file"
                     ))
-                })?)
-            }
+                })?,
         };
 
-        Ok(known.insert(password).clone())
+        Ok(cache.insert(password).clone())
     }
 
     /// Returns the settings for connecting to a domain controller.
@@ -284,13 +298,13 @@ impl SourceAccess {
     /// Returns the settings for connecting to an Entra tenant.
     pub(crate) fn entra(&self, tenant: &str) -> Result<EntraConfig, CliError> {
         let fetcher = provider_config(&system_roots())
-            .and_then(|tls| Fetcher::with_tls(&tls, graph::FETCH_OPTIONS));
-        let fetcher = fetcher.map_err(|error| CliError::failed(with_causes(&error)))?;
+            .and_then(|tls| Fetcher::with_tls(&tls, graph::FETCH_OPTIONS))
+            .map_err(|error| CliError::failed(with_causes(&error)))?;
 
         Ok(EntraConfig {
             tenant: tenant.to_owned(),
             client: self.client_id.clone().unwrap_or_default(),
-            secret: self.password_file.as_deref().map(secret).transpose()?,
+            secret: self.password_file.as_deref().map(read_secret).transpose()?,
             login: self.entra_login.clone(),
             graph: self.entra_graph.clone(),
             fetcher,
@@ -302,9 +316,9 @@ fn system_roots() -> Vec<CertificateDer<'static>> {
     rustls_native_certs::load_native_certs().certs
 }
 
-fn secret(path: &Path) -> Result<Zeroizing<String>, CliError> {
-    let text = text::read(path, MAX_SECRET_BYTES);
-    let text = text.map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
+fn read_secret(path: &Path) -> Result<Zeroizing<String>, CliError> {
+    let text = text::read(path, MAX_SECRET_BYTES)
+        .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
     Ok(Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned()))
 }
 
@@ -317,13 +331,14 @@ fn read_file(
     let name = path.display().to_string();
     let file = File::open(path).map_err(|error| CliError::usage(format!("{name}: {error}")))?;
 
-    // A pipe has no length, and shows no progress.
+    // A pipe has no length, so no progress is shown for it.
     let length = file.metadata().map_or(0, |metadata| metadata.len());
     let meter = ProgressMeter::start(printer, &format!("reading {name}"), Unit::Bytes);
 
-    let read = holdfast_import::read(&name, meter.reading(file, length), columns, imported);
-    read.map_err(|error| match error {
-        ReadError::Spill(error) => spill_error(error),
-        ReadError::Io { .. } | ReadError::Format { .. } => CliError::usage(with_causes(&error)),
+    holdfast_import::read(&name, meter.reading(file, length), columns, imported).map_err(|error| {
+        match error {
+            ReadError::Spill(error) => spill_error(error),
+            ReadError::Io { .. } | ReadError::Format { .. } => CliError::usage(with_causes(&error)),
+        }
     })
 }

@@ -12,17 +12,19 @@ use holdfast_import::live::ldap::DirectoryFeed;
 const COLUMNS: [&str; 5] =
     ["Computer Name", "Operating System", "Last Logon", "Keys In Directory", "Distinguished Name"];
 
-/// Returns the computers of which the servers store none of the keys.
+/// Returns the computers for which the servers store no key.
 pub(super) async fn without_key<'a>(
     client: &Client,
     computers: &'a [ListedComputer],
 ) -> Result<Vec<&'a ListedComputer>, ClientError> {
     let ids: Vec<_> = computers.iter().flat_map(|computer| &computer.keys).copied().collect();
     let missing = client.missing_imports(&ids).await?;
-    let absent: BTreeSet<_> = missing.unknown.iter().chain(&missing.deleted).collect();
+    let absent_ids: BTreeSet<_> = missing.unknown.iter().chain(&missing.deleted).collect();
 
-    let lacks_key = |computer: &&ListedComputer| computer.keys.iter().all(|id| absent.contains(id));
-    Ok(computers.iter().filter(lacks_key).collect())
+    Ok(computers
+        .iter()
+        .filter(|computer| computer.keys.iter().all(|id| absent_ids.contains(id)))
+        .collect())
 }
 
 /// Prints the computers without a key as CSV, and changes nothing. The result is partial if the
@@ -36,7 +38,7 @@ pub(super) async fn list(
     let computers = listing.computers.unwrap_or_default();
     let missing = without_key(client, &computers).await?;
 
-    printer.raw(&csv(&missing))?;
+    printer.print_raw(&format_csv(&missing))?;
     printer.progress(format!(
         "{} of {} active Windows computers have no key in Holdfast",
         missing.len(),
@@ -48,17 +50,18 @@ pub(super) async fn list(
     Ok(Exit::Partial)
 }
 
-fn csv(computers: &[&ListedComputer]) -> Vec<u8> {
-    // A computer chooses its own texts, which must not control the reader's terminal.
-    let printable = |text: &str| text.replace(char::is_control, "\u{fffd}");
+fn format_csv(computers: &[&ListedComputer]) -> Vec<u8> {
+    // A computer can set its own attributes in the directory. Replace control characters, so that
+    // these texts cannot control the reader's terminal.
+    let make_printable = |text: &str| text.replace(char::is_control, "\u{fffd}");
 
     let mut csv = Csv::header(COLUMNS);
     for computer in computers {
-        csv.text(&printable(&computer.name));
-        csv.text(&printable(&computer.operating_system));
+        csv.text(&make_printable(&computer.name));
+        csv.text(&make_printable(&computer.operating_system));
         csv.cell(Cell::Time(computer.last_logon));
         csv.cell(Cell::Number(computer.keys.len() as u64));
-        csv.text(&printable(&computer.dn));
+        csv.text(&make_printable(&computer.dn));
         csv.end();
     }
     csv.into_bytes()

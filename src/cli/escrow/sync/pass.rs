@@ -63,12 +63,13 @@ impl<'a> Synchroniser<'a> {
         let mut last_result = None;
         let mut was_reported = true;
         loop {
-            let result = self.pass().await;
+            let result = self.run_pass().await;
             if last_result.as_ref() != Some(&result) {
-                self.log(&result);
+                self.log_result(&result);
             }
 
-            match self.client.report_sync(self.report(&result)).await {
+            let report = self.build_report(&result);
+            match self.client.report_sync(report).await {
                 Ok(()) => was_reported = true,
                 Err(error) if was_reported => {
                     was_reported = false;
@@ -91,21 +92,26 @@ impl<'a> Synchroniser<'a> {
         }
     }
 
-    async fn pass(&mut self) -> Result<(), Failure> {
-        // Do not load the source while its keys could not be stored.
+    async fn run_pass(&mut self) -> Result<(), Failure> {
+        // Check with a dummy query that the servers accept requests, so that the source is not read
+        // while its keys could not be stored.
         self.client.missing_imports(&[NO_ID]).await?;
 
         let listing = self.source.list().await?;
         let mut missing = self.client.missing_imports(&listing.ids).await?;
         missing.escrowed.retain(|id| !self.duplicates.contains(id));
 
+        // A full listing starts a new comparison. The refusals so far move to `logged`, so that
+        // they are not logged again, and are forgotten once the servers no longer lack their keys.
         if listing.is_full {
             self.keys = listing.ids.len();
             self.logged.append(&mut self.refused);
-            let wanted: BTreeSet<_> = missing.unknown.iter().chain(&missing.escrowed).collect();
-            self.logged.retain(|id, _| wanted.contains(id) || *id == NO_ID);
+            let wanted_ids: BTreeSet<_> = missing.unknown.iter().chain(&missing.escrowed).collect();
+            self.logged.retain(|id, _| wanted_ids.contains(id) || *id == NO_ID);
         }
 
+        // If the source audits every read of a key, do not read a refused key again: keep it
+        // refused, and leave it out of this pass.
         if self.source.audits_reads() {
             self.refused.append(&mut self.logged);
             missing.unknown.retain(|id| !self.refused.contains_key(id));
@@ -130,7 +136,7 @@ impl<'a> Synchroniser<'a> {
         let mut merged = self.source.read(ids).await?;
         for key in merged.refused.iter() {
             let key = key?;
-            self.refuse(key.protector, &key.computer, &key.reason);
+            self.record_refusal(key.protector, &key.computer, &key.reason);
         }
 
         for shared in merged.shared.iter() {
@@ -147,27 +153,30 @@ impl<'a> Synchroniser<'a> {
             let key = key?;
             let id = key.protector;
             let computer = key.computer.name.clone();
-            merged.notes.extend(
-                key.repaired.as_ref().map(|repair| format!("a key of {computer}: {repair}")),
-            );
+            if let Some(repair) = &key.repaired {
+                merged.notes.push(format!("a key of {computer}: {repair}"));
+            }
 
             match PendingKey::new(key, &mut merged.notes) {
                 Ok(pending_key) => pending.push(pending_key),
-                Err(reason) => self.refuse(id, &computer, &reason),
+                Err(reason) => self.record_refusal(id, &computer, &reason),
             }
         }
 
         let mut imported = 0_usize;
         let mut is_sealed = false;
-        for sent in send_batch(self.client, pending, ImportMode::Fill).await? {
+        let sent_keys = send_batch(self.client, pending, ImportMode::Fill).await?;
+        for sent in sent_keys {
             self.refused.remove(&sent.protector);
             match sent.outcome {
                 ImportOutcome::Taken => imported += 1,
-                ImportOutcome::Known => drop(self.duplicates.insert(sent.protector)),
+                ImportOutcome::Known => {
+                    self.duplicates.insert(sent.protector);
+                }
                 ImportOutcome::NotCompared => is_sealed = true,
                 ImportOutcome::Different | ImportOutcome::Unspecified => {
                     let reason = "differs from the key that was imported with this id";
-                    self.refuse(Some(sent.protector), &sent.computer, reason);
+                    self.record_refusal(Some(sent.protector), &sent.computer, reason);
                 }
             }
         }
@@ -187,7 +196,7 @@ impl<'a> Synchroniser<'a> {
         Ok(())
     }
 
-    fn refuse(&mut self, id: Option<ProtectorId>, computer: &str, reason: &str) {
+    fn record_refusal(&mut self, id: Option<ProtectorId>, computer: &str, reason: &str) {
         let prefix = id.map(|id| format!(" {}", id.prefix())).unwrap_or_default();
         let id = id.unwrap_or(NO_ID);
         let key = format!("the key{prefix} of {computer} {reason}");
@@ -205,7 +214,7 @@ impl<'a> Synchroniser<'a> {
         self.refused.insert(id, key);
     }
 
-    fn log(&self, result: &Result<(), Failure>) {
+    fn log_result(&self, result: &Result<(), Failure>) {
         let source = &self.name;
         match result {
             Ok(()) => {
@@ -226,7 +235,7 @@ impl<'a> Synchroniser<'a> {
         }
     }
 
-    fn report(&self, result: &Result<(), Failure>) -> v1::SyncReport {
+    fn build_report(&self, result: &Result<(), Failure>) -> v1::SyncReport {
         let outcome = match result {
             Ok(()) => v1::SyncOutcome::Succeeded,
             Err(Failure::Unavailable(_)) => v1::SyncOutcome::Failed,
@@ -238,7 +247,8 @@ impl<'a> Synchroniser<'a> {
             (Ok(()), None) => String::new(),
         };
 
-        // The text of a source's error may be anything, and must not make the report invalid.
+        // A source's error can contain any text. Remove control characters and limit the length, so
+        // that the servers do not reject the report.
         let mut problem = problem.replace(char::is_control, " ");
         problem.truncate(problem.floor_char_boundary(limits::MAX_TEXT_BYTES));
 

@@ -38,10 +38,12 @@ pub(super) enum Failure {
 
 impl From<DirectoryError> for Failure {
     fn from(error: DirectoryError) -> Self {
-        match error {
-            _ if error.is_wrong_password() => Self::WrongPassword(error.to_string()),
-            DirectoryError::Login(..) => Self::Denied(error.to_string()),
-            _ => Self::Unavailable(with_causes(&error)),
+        if error.is_wrong_password() {
+            Self::WrongPassword(error.to_string())
+        } else if matches!(error, DirectoryError::Login(..)) {
+            Self::Denied(error.to_string())
+        } else {
+            Self::Unavailable(with_causes(&error))
         }
     }
 }
@@ -83,8 +85,8 @@ impl Source {
         }
     }
 
-    /// Returns true if reading a key leaves a record in the source's audit log, so that a refused
-    /// key is not read again.
+    /// Returns true if reading a key leaves a record in the source's audit log. In that case, the
+    /// caller does not read a refused key again, because every attempt would add a record.
     pub(super) const fn audits_reads(&self) -> bool {
         matches!(self, Self::Entra(_))
     }
@@ -103,7 +105,8 @@ impl Source {
         })
     }
 
-    /// Ends a pass whose readable keys are all stored. Fails if the source withholds others.
+    /// Ends the current pass. Call this once every key that could be read is stored. Fails if the
+    /// source withheld any keys.
     pub(super) fn finish(&mut self) -> Result<(), Failure> {
         let withheld = match self {
             Self::Directory(feed) => {
@@ -116,6 +119,9 @@ impl Source {
             }
         };
 
-        withheld.map_or(Ok(()), |problem| Err(Failure::Denied(problem.to_owned())))
+        match withheld {
+            Some(problem) => Err(Failure::Denied(problem.to_owned())),
+            None => Ok(()),
+        }
     }
 }

@@ -34,25 +34,25 @@ pub struct RotateArgs {
 
 pub(super) async fn rotate(context: &Context, args: &RotateArgs) -> CommandResult {
     let client = context.connection.client()?;
-    let before = client.seal_status(true).await?;
-    let current = Epoch::new(before.epoch);
+    let old_status = client.confirmed_seal_status().await?;
+    let current_epoch = Epoch::new(old_status.epoch);
     let choice = SuiteChoice { suite: args.suite, allow_downgrade: args.allow_downgrade };
-    let rotated = client.rotate_escrow_key(current, Epoch::new(args.above), choice).await?;
+    let rotation = client.rotate_escrow_key(current_epoch, Epoch::new(args.above), choice).await?;
 
-    let suite = suite_name(rotated.suite);
+    let suite = suite_name(rotation.suite);
     context.printer.print(&RotatedView {
-        epoch: rotated.epoch,
+        epoch: rotation.epoch,
         suite,
-        changed: rotated.changed,
+        changed: rotation.changed,
     })?;
 
-    if rotated.changed {
+    if rotation.changed {
         context.printer.progress(
             "note: stored keys are still encrypted to older epochs; `holdfast escrow-key reseal` \
              re-encrypts them to this epoch",
         );
     }
-    if rotated.suite != before.suite && rotated.suite() == v1::CipherSuite::XWing {
+    if rotation.suite != old_status.suite && rotation.suite() == v1::CipherSuite::XWing {
         context.printer.progress(
             "note: existing backups and copies of the disks are not protected by x-wing; only new \
              recovery keys on the devices make them worthless (see \"Rotate the escrow key\" in \
@@ -97,9 +97,10 @@ pub(super) async fn reseal(context: &Context) -> CommandResult {
             error
         })?;
 
-        // The escrow key was rotated in the meantime, so the keys re-encrypted so far are out of
-        // date again.
-        let is_behind = view.epoch != 0 && step.epoch > view.epoch;
+        // If the epoch has risen since the previous batch, the escrow key was rotated. The keys
+        // re-encrypted so far are then out of date again, so the scan starts over.
+        let has_previous_batch = view.epoch != 0;
+        let is_behind = has_previous_batch && step.epoch > view.epoch;
         view.epoch = step.epoch;
         view.looked_at = view.looked_at.saturating_add(step.looked_at.into());
         view.resealed = view.resealed.saturating_add(step.resealed.into());
@@ -145,13 +146,12 @@ struct ResealView {
 
 impl Show for ResealView {
     fn text_output(&self) -> TextOutput {
-        let number = |number: u64| number.to_string();
         TextOutput::new().key_values([
             ("sealed to epoch", self.epoch.to_string()),
-            ("keys checked", number(self.looked_at)),
-            ("resealed", number(self.resealed)),
-            ("changed meanwhile", number(self.changed_meanwhile)),
-            ("DECRYPTION FAILED", number(self.failed)),
+            ("keys checked", self.looked_at.to_string()),
+            ("resealed", self.resealed.to_string()),
+            ("changed meanwhile", self.changed_meanwhile.to_string()),
+            ("DECRYPTION FAILED", self.failed.to_string()),
         ])
     }
 }

@@ -30,9 +30,9 @@ pub(super) async fn renew(context: &Context, args: &RenewSignerArgs) -> CommandR
 
     let client = context.connection.client()?;
     let signer = client.escrow_signer().await.map_err(|error| {
-        let forged = error.kind() == ErrorKind::Integrity;
+        let is_forged = error.kind() == ErrorKind::Integrity;
         let mut error = CliError::from(error);
-        if forged {
+        if is_forged {
             let advice = "--cacert has to hold the CA that issued the signer's current \
                  certificate, beside the new one";
             error.add_advice(advice.to_owned());
@@ -51,8 +51,12 @@ pub(super) async fn renew(context: &Context, args: &RenewSignerArgs) -> CommandR
     }
 
     let chain = pki.renew_signer(&signer.public_key, SystemClock.now())?;
-    let until = chain.first().ok_or(CertificateError::Missing).and_then(|der| not_after(der));
-    let until = time(until.map_err(PkiError::from)?.as_millis());
+    let expiry = chain
+        .first()
+        .ok_or(CertificateError::Missing)
+        .and_then(|der| not_after(der))
+        .map_err(PkiError::from)?;
+    let until = time(expiry.as_millis());
 
     let changed = client.renew_escrow_signer(chain).await?;
     let description = format!("the escrow signer has a certificate until {until}");

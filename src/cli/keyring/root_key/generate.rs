@@ -1,7 +1,7 @@
 //! `holdfast root-key generate`: creates a root key, as a file or as key shares.
 //!
-//! This command never sends the key to a server. Only `init` and `rekey` do, and they have to read
-//! it back from its holders, so a key that nobody has received can never take effect.
+//! This command never sends the key to a server. Only `init` and `rekey` send it, and they first
+//! read it back from its holders. A key that nobody has received can therefore never take effect.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -45,8 +45,11 @@ pub struct GenerateArgs {
 
 pub(super) async fn run(context: &Context, args: GenerateArgs) -> CommandResult {
     match (&args.out, args.key_shares.zip(args.key_threshold)) {
-        (Some(out), _) => context.printer.print(&pki::generate_root_key(out.clone())?)?,
-        (None, Some((count, threshold))) => args.split(context, count, threshold).await?,
+        (Some(out), _) => {
+            let view = pki::generate_root_key(out.clone())?;
+            context.printer.print(&view)?;
+        }
+        (None, Some((count, threshold))) => args.generate_shares(context, count, threshold).await?,
         (None, None) => {
             return Err(CliError::usage("give --key-shares and --key-threshold, or --out"));
         }
@@ -56,8 +59,13 @@ pub(super) async fn run(context: &Context, args: GenerateArgs) -> CommandResult 
 }
 
 impl GenerateArgs {
-    async fn split(&self, context: &Context, count: u8, threshold: u8) -> Result<(), CliError> {
-        let cluster = self.cluster(context).await?;
+    async fn generate_shares(
+        &self,
+        context: &Context,
+        count: u8,
+        threshold: u8,
+    ) -> Result<(), CliError> {
+        let cluster = self.find_cluster_id(context).await?;
         let root = RootKey::generate(&mut system_rng());
         let shares = Share::split(&root, cluster, count, threshold, &mut system_rng())
             .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
@@ -66,8 +74,11 @@ impl GenerateArgs {
         };
 
         let share_files = match &self.share_dir {
-            Some(dir) => self.write(dir, context, &shares)?,
-            None => show(&shares, context.printer).map(|()| Vec::new())?,
+            Some(dir) => self.write_share_files(dir, context, &shares)?,
+            None => {
+                print_shares(&shares, context.printer)?;
+                Vec::new()
+            }
         };
         context.printer.print(&SharesView { share_files, ..set.into() })?;
 
@@ -79,23 +90,19 @@ impl GenerateArgs {
         Ok(())
     }
 
-    async fn cluster(&self, context: &Context) -> Result<ClusterId, CliError> {
+    async fn find_cluster_id(&self, context: &Context) -> Result<ClusterId, CliError> {
         if let Some(dir) = &self.pki {
             return Ok(pki::Pki::open(dir)?.cluster());
         }
 
-        let ask = async {
-            let id = context.connection.client()?.status(false).await?.cluster_id;
-            Ok(id.parse().map_err(ClientError::Field)?)
-        };
-        ask.await.map_err(|mut error: CliError| {
+        ask_for_cluster_id(context).await.map_err(|mut error| {
             error.add_advice("for a cluster that is not initialised yet, pass --pki".to_owned());
             error
         })
     }
 
     /// Writes each share to a new owner-only file. On failure, no file is left.
-    fn write(
+    fn write_share_files(
         &self,
         dir: &Path,
         context: &Context,
@@ -109,26 +116,28 @@ impl GenerateArgs {
         }
 
         let mut files = Vec::with_capacity(shares.len());
-        let written = self.write_all(dir, shares, &mut files);
-        written.map_err(|(path, error)| {
-            remove(&files, context.printer);
-            CliError::usage(format!("{}: {error}; nothing was created", path.display()))
-        })?;
+        if let Err((path, error)) = self.write_all(dir, shares, &mut files) {
+            remove_share_files(&files, context.printer);
+            let message = format!("{}: {error}; nothing was created", path.display());
+            return Err(CliError::usage(message));
+        }
         Ok(files)
     }
 
+    /// Writes the share files. Adds each file to `files` as soon as it exists, so that the caller
+    /// can remove it after a failure.
     fn write_all(
         &self,
         dir: &Path,
         shares: &[Share],
         files: &mut Vec<PathBuf>,
     ) -> Result<(), (PathBuf, io::Error)> {
-        let at = |path: &Path| {
+        let with_path = |path: &Path| {
             let path = path.to_owned();
             move |error| (path, error)
         };
 
-        std::fs::create_dir_all(dir).map_err(at(dir))?;
+        std::fs::create_dir_all(dir).map_err(with_path(dir))?;
         for (index, share) in shares.iter().enumerate() {
             let recipient = self.share_recipients.get(index);
             let ending = if recipient.is_some() { "age" } else { "txt" };
@@ -139,48 +148,68 @@ impl GenerateArgs {
             let mut text = share.expose_text();
             text.push('\n');
 
-            let opened = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-            let mut file = opened.map_err(at(&path))?;
+            let mut file = OpenOptions::new()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&path)
+                .map_err(with_path(&path))?;
             files.push(path.clone());
 
-            let filled = match recipient {
-                Some(recipient) => encrypt(recipient, text.as_bytes(), &file),
-                None => file.write_all(text.as_bytes()),
-            };
-            filled.and_then(|()| file.sync_all()).map_err(at(&path))?;
+            match recipient {
+                Some(recipient) => {
+                    encrypt_with_age(recipient, text.as_bytes(), &file).map_err(with_path(&path))?
+                }
+                None => file.write_all(text.as_bytes()).map_err(with_path(&path))?,
+            }
+            file.sync_all().map_err(with_path(&path))?;
         }
 
-        std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))
+        std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(with_path(dir))
     }
 }
 
-/// Encrypts `text` into `file` with the program `age`. Its error messages go to standard error.
-fn encrypt(recipient: &str, text: &[u8], file: &File) -> io::Result<()> {
-    let mut age = Command::new("age");
-    age.arg("--encrypt").arg(format!("--recipient={recipient}"));
-    let age = age.stdin(Stdio::piped()).stdout(file.try_clone()?).spawn();
-    let mut age = age.map_err(|error| io::Error::other(format!("the program age: {error}")))?;
+/// Asks the servers for the id of their cluster.
+async fn ask_for_cluster_id(context: &Context) -> Result<ClusterId, CliError> {
+    let id = context.connection.client()?.status().await?.cluster_id;
+    Ok(id.parse().map_err(ClientError::Field)?)
+}
 
-    // If `age` exits early, it has printed the reason, and its exit code takes precedence over the
-    // write error.
-    let written = age.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(text));
+/// Encrypts `text` into `file` with the program `age`. Its error messages go to standard error.
+fn encrypt_with_age(recipient: &str, text: &[u8], file: &File) -> io::Result<()> {
+    let mut age = Command::new("age")
+        .arg("--encrypt")
+        .arg(format!("--recipient={recipient}"))
+        .stdin(Stdio::piped())
+        .stdout(file.try_clone()?)
+        .spawn()
+        .map_err(|error| io::Error::other(format!("the program age: {error}")))?;
+
+    // If `age` exits early, the write fails, and `age` has already printed the reason. The exit
+    // code is therefore checked before the result of the write.
+    let write_result = match age.stdin.take() {
+        Some(mut stdin) => stdin.write_all(text),
+        None => Ok(()),
+    };
     let status = age.wait()?;
     if status.success() {
-        written
+        write_result
     } else {
         Err(io::Error::other(format!("the program age refuses the recipient {recipient}")))
     }
 }
 
 /// Prints new root key shares to standard output. Fails if the output format is JSON.
-fn show(shares: &[Share], printer: Printer) -> Result<(), CliError> {
+fn print_shares(shares: &[Share], printer: Printer) -> Result<(), CliError> {
     if printer.format() == Format::Json {
         return Err(CliError::usage("--share-dir: is needed with -o json"));
     }
 
-    let output = shares.iter().zip(1..).fold(TextOutput::new(), |output, (share, number)| {
-        output.line(format!("share {number}: {}", share.expose_text().as_str()))
-    });
+    let mut output = TextOutput::new();
+    for (share, number) in shares.iter().zip(1..) {
+        output = output.line(format!("share {number}: {}", share.expose_text().as_str()));
+    }
+
     printer.print_or_fail(&output.line("")).map_err(|mut error| {
         error.add_advice("nothing was created".to_owned());
         error
@@ -189,7 +218,7 @@ fn show(shares: &[Share], printer: Printer) -> Result<(), CliError> {
 
 /// Removes the files of root key shares that never became valid, and warns about any that cannot be
 /// removed.
-fn remove(files: &[PathBuf], printer: Printer) {
+fn remove_share_files(files: &[PathBuf], printer: Printer) {
     for path in files {
         if let Err(error) = std::fs::remove_file(path) {
             let warning = format!("the invalid share {} can't be removed: {error}", path.display());
@@ -229,11 +258,13 @@ impl Show for SharesView {
 impl SharesView {
     /// Appends the share set to the text output.
     pub(super) fn add_to(&self, output: TextOutput) -> TextOutput {
-        let output = output.key_values([
+        let mut output = output.key_values([
             ("shares", format!("{} of {} unseal a server", self.threshold, self.count)),
             ("share set", self.share_set.clone()),
         ]);
-        let files = self.share_files.iter();
-        files.fold(output, |output, path| output.line(path.display().to_string()))
+        for path in &self.share_files {
+            output = output.line(path.display().to_string());
+        }
+        output
     }
 }

@@ -24,7 +24,8 @@ pub(crate) struct NewShareArgs {
 }
 
 impl NewShareArgs {
-    /// Combines the new root key from shares that the servers of `cluster` will accept.
+    /// Reads the shares and combines them into the new root key. Fails if the shares were created
+    /// for a cluster other than `cluster`.
     pub(super) fn read(
         &self,
         context: &Context,
@@ -53,10 +54,10 @@ pub fn combine_shares(
 ) -> Result<(RootKey, ShareLabel), CliError> {
     let mut shares = Vec::new();
     for path in files {
-        let share = check_share(read_share(Some(path))?, &shares);
-        shares.push(
-            share.map_err(|reason| CliError::usage(format!("{}: {reason}", path.display())))?,
-        );
+        let share = read_share(Some(path))?;
+        let share = check_share(share, &shares)
+            .map_err(|reason| CliError::usage(format!("{}: {reason}", path.display())))?;
+        shares.push(share);
     }
 
     let label = loop {
@@ -71,17 +72,18 @@ pub fn combine_shares(
             Some(_) | None => {}
         }
 
-        let typed = prompt_share(&format!("share {} of {key}: ", shares.len() + 1));
-        match typed.map_err(|error| error.about(key))?.and_then(|share| check_share(share, &shares))
-        {
+        let prompt = format!("share {} of {key}: ", shares.len() + 1);
+        let attempt = prompt_share(&prompt).map_err(|error| error.about(key))?;
+        match attempt.and_then(|share| check_share(share, &shares)) {
             Ok(share) => shares.push(share),
             // Retry instead of failing, because the other holders have already typed their shares.
             Err(reason) => context.printer.progress(format!("{reason}; try again")),
         }
     };
 
-    let root = Share::combine(&shares.iter().collect::<Vec<_>>());
-    Ok((root.map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?, label))
+    let root = Share::combine(&shares.iter().collect::<Vec<_>>())
+        .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
+    Ok((root, label))
 }
 
 /// Checks that a share belongs to the set of the `others`, and is not among them.
@@ -122,9 +124,9 @@ pub(super) fn read_share(path: Option<&Path>) -> Result<Share, CliError> {
 
 /// Prompts for a share without echo. The inner error is a typing mistake, which can be retried.
 fn prompt_share(prompt: &str) -> Result<Result<Share, String>, CliError> {
-    let typed = rpassword::prompt_password(prompt).map_err(|error| {
+    let input = rpassword::prompt_password(prompt).map_err(|error| {
         CliError::usage(format!("no share can be asked for here ({error}): give it in a file"))
     })?;
-    let typed = Zeroizing::new(typed.into_bytes());
-    Ok(Share::parse(&typed).map_err(|fault| format!("the share: {fault}")))
+    let input = Zeroizing::new(input.into_bytes());
+    Ok(Share::parse(&input).map_err(|fault| format!("the share: {fault}")))
 }

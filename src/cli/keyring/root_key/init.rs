@@ -27,8 +27,10 @@ pub(super) async fn run(context: &Context, args: SplitInitArgs) -> CommandResult
     let (root, set) = shares.read(context, pki.cluster())?;
 
     let nodes: Vec<_> = args.nodes.into_iter().map(|NodeArg(node)| node).collect();
-    let initialise = || client.init_split_cluster(nodes.clone(), &args.admin, &signer, &root, set);
-    let created = retry_while_servers_start(context.printer, initialise).await?;
+    let created = retry_while_servers_start(context.printer, || {
+        client.init_split_cluster(nodes.clone(), &args.admin, &signer, &root, set)
+    })
+    .await?;
 
     context.printer.print(&InitView {
         cluster_id: created.cluster_id,

@@ -20,49 +20,58 @@ pub(super) struct Member {
 }
 
 /// A member with its seal status, or the error that prevented reading it.
-pub(super) type MemberSealStatus = (Member, Result<v1::GetSealStatusResponse, CliError>);
+pub(super) struct MemberSealStatus {
+    pub(super) member: Member,
+    pub(super) status: Result<v1::GetSealStatusResponse, CliError>,
+}
 
 /// Queries the seal status of all members concurrently, or of member `only`.
 pub(super) async fn query_seal_status(
     context: &Context,
     only: Option<NodeId>,
 ) -> Result<Vec<MemberSealStatus>, CliError> {
-    let members = members(context, only).await?.into_iter();
-    let queries = members.map(|member| async move {
+    let members = list_members(context, only).await?;
+    let queries = members.into_iter().map(|member| async move {
         let status = seal_status(&context.connection, &member.address).await;
-        (member, status)
+        MemberSealStatus { member, status }
     });
     Ok(futures::future::join_all(queries).await)
 }
 
-/// Fills in the seal status of the members whose client addresses are internal, such as the pods of
-/// a Kubernetes service. `answer` is the status of the server that this machine does reach, which
-/// asks the others at their peer ports. Returns the members whose status is such a peer's report.
+/// Fills in the seal status of members that cannot be reached because their client addresses are
+/// internal, such as the pods of a Kubernetes service. A reachable server asks these members at
+/// their peer ports. `answer` is the seal status of that reachable server. Returns the ids of the
+/// members whose status was obtained through a peer port.
 ///
-/// An address that the user has named is expected to work, so its failure stands.
+/// An address that the user has given as an endpoint is expected to work, so an error for that
+/// address is not replaced.
 pub(super) async fn ask_through_peers(
     context: &Context,
     rows: &mut [MemberSealStatus],
     answer: &v1::GetSealStatusResponse,
 ) -> Result<Vec<u64>, CliError> {
-    let named = context.connection.anonymous_options()?.endpoints;
-    let is_named =
-        |text: &str| text.parse::<Address>().is_ok_and(|address| named.contains(&address));
-    let internal = rows.iter_mut().filter(|(member, status)| {
-        !is_named(&member.address)
-            && status.as_ref().is_err_and(|error| error.exit() == Exit::Unavailable)
-    });
-    let internal: Vec<_> = internal.collect();
-
-    let mut reported = Vec::new();
-    if internal.is_empty() {
-        return Ok(reported);
+    let endpoints = context.connection.anonymous_options()?.endpoints;
+    let mut internal_rows = Vec::new();
+    for row in rows {
+        let is_named =
+            row.member.address.parse::<Address>().is_ok_and(|address| endpoints.contains(&address));
+        let is_unavailable =
+            row.status.as_ref().is_err_and(|error| error.exit() == Exit::Unavailable);
+        if !is_named && is_unavailable {
+            internal_rows.push(row);
+        }
     }
 
-    let peers = context.connection.client()?.status_with_leader(true).await?.members;
-    for (member, status) in internal {
-        let is_member = |node: &v1::NodeSpec| node.node_id == member.id;
-        let peer = peers.iter().find(|peer| peer.node.as_ref().is_some_and(is_member));
+    let mut reported_ids = Vec::new();
+    if internal_rows.is_empty() {
+        return Ok(reported_ids);
+    }
+
+    let peers = context.connection.client()?.status_of_all_members_with_leader().await?.members;
+    for MemberSealStatus { member, status } in internal_rows {
+        let peer = peers
+            .iter()
+            .find(|peer| peer.node.as_ref().is_some_and(|node| node.node_id == member.id));
 
         if member.id == answer.node_id {
             *status = Ok(answer.clone());
@@ -76,34 +85,38 @@ pub(super) async fn ask_through_peers(
                 trouble: peer.root_key_trouble.clone(),
                 ..Default::default()
             });
-            reported.push(member.id);
+            reported_ids.push(member.id);
         }
     }
 
-    Ok(reported)
+    Ok(reported_ids)
 }
 
 /// Returns the seal status as confirmed by a quorum. The timeout is short, so that the caller soon
 /// sees the servers' status even without a quorum.
-pub(super) async fn confirmed(context: &Context) -> Result<v1::GetSealStatusResponse, CliError> {
+pub(super) async fn query_quorum(context: &Context) -> Result<v1::GetSealStatusResponse, CliError> {
     let timeout = context.connection.timeout.min(QUORUM_TIMEOUT_SECS);
     let short_timeout = ConnectionArgs { timeout, ..context.connection.clone() };
-    Ok(short_timeout.client()?.seal_status(true).await?)
+    Ok(short_timeout.client()?.confirmed_seal_status().await?)
 }
 
-async fn members(context: &Context, only: Option<NodeId>) -> Result<Vec<Member>, CliError> {
-    let status = context.connection.client()?.status_with_leader(false).await?;
-    let nodes = status.members.into_iter().filter_map(|member| member.node);
-    let members: Vec<_> = nodes
+async fn list_members(context: &Context, only: Option<NodeId>) -> Result<Vec<Member>, CliError> {
+    let status = context.connection.client()?.status_with_leader().await?;
+    let members: Vec<_> = status
+        .members
+        .into_iter()
+        .filter_map(|member| member.node)
         .filter(|node| only.is_none_or(|only| only.get() == node.node_id))
         .map(|node| Member { id: node.node_id, address: node.client_address })
         .collect();
 
-    match (members.is_empty(), only) {
-        (true, Some(only)) => Err(CliError::usage(format!("node {only} is not a member"))),
-        (true, None) => Err(CliError::failed("the cluster has no members")),
-        (false, _) => Ok(members),
+    if members.is_empty() {
+        return Err(match only {
+            Some(only) => CliError::usage(format!("node {only} is not a member")),
+            None => CliError::failed("the cluster has no members"),
+        });
     }
+    Ok(members)
 }
 
 async fn seal_status(
@@ -112,7 +125,7 @@ async fn seal_status(
 ) -> Result<v1::GetSealStatusResponse, CliError> {
     let timeout = connection.timeout.min(STATUS_TIMEOUT_SECS);
     let short_timeout = ConnectionArgs { timeout, ..connection.clone() };
-    short_timeout.client_of(address)?.seal_status(false).await.map_err(single_server_error)
+    short_timeout.client_of(address)?.seal_status().await.map_err(single_server_error)
 }
 
 /// Converts the error of a call to a single server into a CLI error. Omits the advice for an

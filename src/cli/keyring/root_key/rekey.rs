@@ -39,32 +39,37 @@ pub struct RekeyArgs {
 
 pub(super) async fn run(context: &Context, args: RekeyArgs) -> CommandResult {
     let client = context.connection.client()?;
-    let status = client.seal_status(true).await?;
-    let cluster = client.status(false).await?.cluster_id;
-    let cluster: ClusterId = cluster.parse().map_err(ClientError::Field)?;
+    let status = client.confirmed_seal_status().await?;
+    let cluster: ClusterId =
+        client.status().await?.cluster_id.parse().map_err(ClientError::Field)?;
 
     let (root, set) = match &args.key_file {
         Some(path) => (load_durable(path)?, None),
-        None => args.shares.read(context, cluster).map(|(root, set)| (root, Some(set)))?,
+        None => {
+            let (root, set) = args.shares.read(context, cluster)?;
+            (root, Some(set))
+        }
     };
     let check = root.check_value(cluster).map_err(|error| CliError::failed(error.to_string()))?;
     let root_key_id = RootKeyId::of(&check).to_string();
     let changed = root_key_id != status.root_key_id;
 
-    let current = match &args.current_key_file {
-        // A repetition after a lost response needs no other key.
-        _ if !changed => None,
-        Some(path) => Some(load(path)?),
-        None if status.share_set.is_some() => {
-            Some(combine_shares(context, &args.current_share_files, "the current root key")?.0)
-        }
-        None => {
-            let message = "--current-key-file: is missing: the current root key is not in shares";
-            return Err(CliError::usage(message));
-        }
+    let current = if !changed {
+        // The new root key is already in effect, for example because the command is repeated after
+        // a lost response. The old root key is then not needed.
+        None
+    } else if let Some(path) = &args.current_key_file {
+        Some(load(path)?)
+    } else if status.share_set.is_some() {
+        let (current, _) =
+            combine_shares(context, &args.current_share_files, "the current root key")?;
+        Some(current)
+    } else {
+        let message = "--current-key-file: is missing: the current root key is not in shares";
+        return Err(CliError::usage(message));
     };
 
-    client.rekey(current.as_ref().unwrap_or(&root), &root, set).await.map_err(with_advice)?;
+    client.rekey(current.as_ref().unwrap_or(&root), &root, set).await.map_err(add_rekey_advice)?;
     context.printer.print(&RekeyView { changed, root_key_id, shares: set.map(Into::into) })?;
 
     if changed {
@@ -95,30 +100,32 @@ pub(crate) fn load(path: &Path) -> Result<RootKey, CliError> {
 /// stored the key, that file may be its only copy.
 fn load_durable(path: &Path) -> Result<RootKey, CliError> {
     let root = load(path)?;
-
-    let sync = || {
-        if is_in_memory(path)? {
-            return Err(std::io::Error::other(
-                "is in memory, so a power failure could lose every recovery key: move it to a \
-                 disk or a removable medium",
-            ));
-        }
-        // Unlike fsync, syncfs covers the file's directories and works on a read-only medium.
-        Ok(rustix::fs::syncfs(File::open(path)?)?)
-    };
-
-    sync().map_err(|error| CliError::usage(format!("--key-file: {}: {error}", path.display())))?;
+    make_durable(path)
+        .map_err(|error| CliError::usage(format!("--key-file: {}: {error}", path.display())))?;
     Ok(root)
 }
 
-/// Returns true if `path` is on a file system that is lost with the power.
+/// Syncs the file system of `path`, which must not be in memory.
+fn make_durable(path: &Path) -> std::io::Result<()> {
+    if is_in_memory(path)? {
+        return Err(std::io::Error::other(
+            "is in memory, so a power failure could lose every recovery key: move it to a disk or \
+             a removable medium",
+        ));
+    }
+
+    // Unlike fsync, syncfs covers the file's directories and works on a read-only medium.
+    Ok(rustix::fs::syncfs(File::open(path)?)?)
+}
+
+/// Returns true if `path` is on an in-memory file system, whose contents a power failure destroys.
 pub fn is_in_memory(path: &Path) -> std::io::Result<bool> {
     Ok(MEMORY_FILE_SYSTEMS.contains(&rustix::fs::statfs(path)?.f_type.into()))
 }
 
-/// Adds advice to a failed rekey, which may have taken effect. A user who believes that it was
-/// rejected might destroy the new root key.
-fn with_advice(error: ClientError) -> CliError {
+/// Adds the advice to keep both root keys, unless the rekey was definitely rejected. A failed rekey
+/// may still have taken effect, and a user who believes otherwise might destroy the new root key.
+fn add_rekey_advice(error: ClientError) -> CliError {
     let is_rejected = error.has_reason(ErrorReason::OtherRootKey) && !error.outcome_unknown();
     let mut error = CliError::from(error);
     if !is_rejected {
@@ -139,7 +146,8 @@ struct RekeyView {
 impl Show for RekeyView {
     fn text_output(&self) -> TextOutput {
         let id = &self.root_key_id;
-        // Holders who have entered their old shares by mistake must not take those for replaced.
+        // Say clearly when nothing changed. Holders who have entered their old shares by mistake
+        // must not believe that the root key was replaced.
         let output = TextOutput::new().line(if self.changed {
             format!("the root key was changed to {id}")
         } else {

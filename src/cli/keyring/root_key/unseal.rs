@@ -34,7 +34,7 @@ pub struct UnsealArgs {
 
 pub(super) async fn run(context: &Context, args: UnsealArgs) -> CommandResult {
     if args.auto {
-        return from_files(context).await;
+        return unseal_from_files(context).await;
     }
 
     // Find the servers first, so that the user does not type a share in vain.
@@ -44,7 +44,7 @@ pub(super) async fn run(context: &Context, args: UnsealArgs) -> CommandResult {
     };
     let members = nodes::query_seal_status(context, only).await?;
     if args.share_file.is_none() && args.node.is_none() && !may_be_split(&members) {
-        return from_files(context).await;
+        return unseal_from_files(context).await;
     }
 
     let share = read_share(args.share_file.as_deref())?;
@@ -62,19 +62,19 @@ pub(super) async fn run(context: &Context, args: UnsealArgs) -> CommandResult {
             .collect(),
     };
 
-    let failed = results.iter().filter(|result| result.is_err()).count();
-    if failed == results.len() {
-        return Err(results.into_iter().find_map(Result::err).map_or_else(
-            || CliError::failed("there is no server"),
-            |error| error.about(&format!("share {}", share.label().number)),
-        ));
+    let failures = results.iter().filter(|result| result.is_err()).count();
+    if failures == results.len() {
+        let Some(error) = results.into_iter().find_map(Result::err) else {
+            return Err(CliError::failed("there is no server"));
+        };
+        return Err(error.about(&format!("share {}", share.label().number)));
     }
 
     context.printer.print(&view)?;
-    Ok(if failed > 0 { Exit::Partial } else { Exit::Ok })
+    Ok(if failures > 0 { Exit::Partial } else { Exit::Ok })
 }
 
-async fn from_files(context: &Context) -> CommandResult {
+async fn unseal_from_files(context: &Context) -> CommandResult {
     let changed = context.connection.client()?.unseal_cluster().await?;
     let description =
         "servers read the root key from their files or commands again, and can disclose keys a \
@@ -86,22 +86,24 @@ async fn from_files(context: &Context) -> CommandResult {
 
 /// Returns true unless the first responding server reports that the root key is not split.
 fn may_be_split(members: &[MemberSealStatus]) -> bool {
-    let first = members.iter().find_map(|(_, status)| status.as_ref().ok());
-    first.is_none_or(|status| status.share_set.is_some() || status.epoch == 0)
+    members.iter().find_map(|row| row.status.as_ref().ok()).is_none_or(|status| {
+        let has_no_epoch_yet = status.epoch == 0;
+        status.share_set.is_some() || has_no_epoch_yet
+    })
 }
 
 /// Submits a key share to one server, unless the preceding status query found that server
 /// unreachable.
 async fn submit_share(
     context: &Context,
-    (member, status): &MemberSealStatus,
+    row: &MemberSealStatus,
     share: &Share,
 ) -> Result<v1::GiveShareResponse, CliError> {
-    match status {
+    match &row.status {
         Err(error) if error.exit() == Exit::Unavailable => Err(error.clone()),
         // Other errors are left for the submission itself to report.
         Ok(_) | Err(_) => {
-            let client = context.connection.client_of(&member.address)?;
+            let client = context.connection.client_of(&row.member.address)?;
             client.give_share(share).await.map_err(nodes::single_server_error)
         }
     }
@@ -130,21 +132,18 @@ struct NodeView {
     error: String,
 }
 
-fn node_view(
-    (member, status): &MemberSealStatus,
-    result: &Result<v1::GiveShareResponse, CliError>,
-) -> NodeView {
+fn node_view(row: &MemberSealStatus, result: &Result<v1::GiveShareResponse, CliError>) -> NodeView {
     let response = result.as_ref().ok();
+    // An unsealed server still needs shares if it lacks a newer root key. The server reports this
+    // case in `trouble`.
+    let needed_no_share =
+        row.status.as_ref().is_ok_and(|status| status.unsealed && status.trouble.is_empty());
+
     NodeView {
-        node_id: member.id,
-        client_address: member.address.clone(),
+        node_id: row.member.id,
+        client_address: row.member.address.clone(),
         unsealed: response.map(|response| response.unsealed),
-        // An unsealed server that lacks only a newer root key reports that in `trouble`, and does
-        // need shares.
-        was_unsealed: status
-            .as_ref()
-            .is_ok_and(|before| before.unsealed && before.trouble.is_empty())
-            && response.is_some_and(|response| response.unsealed),
+        was_unsealed: needed_no_share && response.is_some_and(|response| response.unsealed),
         shares_given: response.map(|response| response.shares_given),
         error: result.as_ref().err().map(CliError::to_string).unwrap_or_default(),
     }
