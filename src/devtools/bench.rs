@@ -26,7 +26,7 @@ use holdfast_core::domain::{
 
 use crate::local_cluster::{ADMINISTRATOR, LocalCluster, LocalOptions};
 use setup::Target;
-use usage::UsageSample;
+use usage::{ServerProcess, UsageSample};
 
 /// Upper limit of the benchmark's `--clients` and `--connections`.
 const MAX_CLIENTS: u64 = 4096;
@@ -218,44 +218,53 @@ async fn execute(context: &Context, args: BenchArgs) -> CommandResult {
         let target = Target::remote(context, &args)?;
         let report = measure(context, &args, &target, &[]).await?;
         context.printer.print(&report)?;
-        return report.verdict();
+        return report.check_any_succeeded();
     }
 
-    let (dir, _temporary) = directory(&args)?;
-    let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir)?)?;
+    let dir = WorkingDirectory::new(&args)?;
+    let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir.path)?)?;
     context.printer.progress("starting three servers");
-    let measured = local(context, &args, &mut cluster).await;
-    let stopped = cluster.stop().await;
+    let measurement = measure_local(context, &args, &mut cluster).await;
+    let shutdown = cluster.stop().await;
 
-    let report = measured?;
+    // The cluster is stopped even if the measurement failed. An error of the shutdown is returned
+    // only after the report has been printed.
+    let report = measurement?;
     context.printer.print(&report)?;
-    stopped?;
-    report.verdict()
+    shutdown?;
+    report.check_any_succeeded()
 }
 
-/// Returns the benchmark's working directory. Without `--dir` it is temporary, and the returned
-/// guard removes it.
-fn directory(args: &BenchArgs) -> Result<(PathBuf, Option<tempfile::TempDir>), CliError> {
-    if let Some(dir) = &args.dir {
-        return Ok((dir.clone(), None));
+/// The benchmark's working directory.
+struct WorkingDirectory {
+    path: PathBuf,
+    /// The guard that removes a temporary directory.
+    _temporary: Option<tempfile::TempDir>,
+}
+
+impl WorkingDirectory {
+    /// Returns the directory that `--dir` names, or creates a temporary one.
+    fn new(args: &BenchArgs) -> Result<Self, CliError> {
+        if let Some(dir) = &args.dir {
+            return Ok(Self { path: dir.clone(), _temporary: None });
+        }
+
+        let temporary = temporary_dir()?;
+        Ok(Self { path: temporary.path().to_owned(), _temporary: Some(temporary) })
     }
-
-    let temporary = temporary_dir()?;
-    Ok((temporary.path().to_owned(), Some(temporary)))
 }
 
-async fn local(
+async fn measure_local(
     context: &Context,
     args: &BenchArgs,
     cluster: &mut LocalCluster,
 ) -> Result<report::Report, CliError> {
     cluster.start().await?;
-    let pids: Vec<_> =
-        cluster.nodes().iter().filter_map(|node| Some((node.id(), node.pid()?))).collect();
+    let processes = ServerProcess::all(cluster);
     lift_quotas(cluster).await?;
 
     let target = Target::local(cluster, args);
-    let report = measure(context, args, &target, &pids).await;
+    let report = measure(context, args, &target, &processes).await;
     cluster.check_running()?;
     report
 }
@@ -280,7 +289,7 @@ async fn measure(
     context: &Context,
     args: &BenchArgs,
     target: &Target,
-    pids: &[(u64, u32)],
+    processes: &[ServerProcess],
 ) -> Result<report::Report, CliError> {
     let identities = target.identities().await?;
     let work = work::prepare(context.printer, args, &identities).await?;
@@ -293,16 +302,18 @@ async fn measure(
     ));
 
     let leadership_before = identities.leadership().await;
-    let before = UsageSample::of(pids);
-    let measured = work.run(Duration::from_secs(args.seconds)).await?;
-    let usage = UsageSample::of(pids).since(&before);
+    let before = UsageSample::of(processes);
+    let measurements = work.run(Duration::from_secs(args.seconds)).await?;
+    let usage = UsageSample::of(processes).since(&before);
     let leadership = [leadership_before, identities.leadership().await];
 
-    Ok(report::Report::new(args, &measured, usage, leadership))
+    Ok(report::Report::new(args, &measurements, usage, leadership))
 }
 
 /// Creates a temporary directory that is removed on drop.
 pub(crate) fn temporary_dir() -> Result<tempfile::TempDir, CliError> {
-    let created = tempfile::Builder::new().prefix("holdfast-").tempdir();
-    created.map_err(|error| CliError::failed(format!("creating a temporary directory: {error}")))
+    tempfile::Builder::new()
+        .prefix("holdfast-")
+        .tempdir()
+        .map_err(|error| CliError::failed(format!("creating a temporary directory: {error}")))
 }

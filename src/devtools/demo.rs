@@ -64,12 +64,16 @@ pub fn run(context: &Context, args: DemoArgs) -> holdfast_cli::CommandFuture<'_>
 }
 
 async fn execute(context: &Context, args: DemoArgs) -> CommandResult {
-    let temporary = match &args.dir {
-        Some(_) => None,
-        None => Some(temporary_dir()?),
+    // Declared outside the `match`, so that the temporary directory exists until the function
+    // returns.
+    let temporary;
+    let dir = match &args.dir {
+        Some(dir) => dir.clone(),
+        None => {
+            temporary = temporary_dir()?;
+            temporary.path().to_owned()
+        }
     };
-    let dir = args.dir.clone().or_else(|| temporary.as_ref().map(|dir| dir.path().to_owned()));
-    let dir = dir.ok_or_else(|| CliError::failed("no directory"))?;
 
     let mut stop = ShutdownSignal::new()?;
     let mut story = Narrator::new(context.printer);
@@ -87,8 +91,8 @@ async fn execute(context: &Context, args: DemoArgs) -> CommandResult {
         () = stop.wait() => None,
     };
 
-    let outcome = outcome.ok_or_else(|| story.stopped())?;
-    outcome.map_err(|error| story.failed(&error))?;
+    let Some(result) = outcome else { return Err(story.stopped()) };
+    result.map_err(|error| story.failed(&error))?;
     story.end()?;
     Ok(Exit::Ok)
 }
@@ -117,16 +121,16 @@ async fn run_servers(story: &mut Narrator, dir: PathBuf) -> Result<(), CliError>
     escrow(story, &mut stage).await?;
 
     let writers = Writers::start(&stage.writer, stage.writer_device, WRITERS);
-    let killed = kill_leader(story, &mut stage, &writers).await?;
+    let dead_node = kill_leader(story, &mut stage, &writers).await?;
     disclose(story, &stage).await?;
-    report(story, &stage).await?;
-    restart(story, &mut stage, killed).await?;
+    show_report(story, &stage).await?;
+    restart(story, &mut stage, dead_node).await?;
     seal(story, &stage, &writers).await?;
-    delete_state_store(story, &mut stage, killed, &writers).await?;
+    delete_state_store(story, &mut stage, dead_node, &writers).await?;
 
-    let written = writers.stop().await?;
-    audit(story, &stage, written).await?;
-    compare(story, &stage).await?;
+    let write_count = writers.stop().await?;
+    verify_audit_log(story, &stage, write_count).await?;
+    compare_states(story, &stage).await?;
 
     story.begin("All servers are told to stop (SIGTERM)")?;
     stage.cluster.stop().await?;
@@ -156,11 +160,8 @@ async fn set_up(story: &mut Narrator, dir: PathBuf) -> Result<DemoState, CliErro
     cluster.grant(&help_desk, &[Role::HelpDesk]).await?;
     cluster.grant(&auditor, &[Role::Auditor]).await?;
 
-    story.note(format!(
-        "cluster {}: server {} leads",
-        cluster.pki().cluster(),
-        cluster.leader().await?
-    ))?;
+    let leader = cluster.leader().await?;
+    story.note(format!("cluster {}: server {leader} leads", cluster.pki().cluster()))?;
     story.note("helen is help desk, arthur is auditor; no other user may read anything")?;
     story.pass()?;
 
@@ -196,8 +197,11 @@ async fn escrow(story: &mut Narrator, stage: &mut DemoState) -> Result<(), CliEr
 }
 
 /// Waits until another `REQUIRED_WRITES` writes have been acknowledged.
-async fn more_writes(writers: &Writers, description: &str) -> Result<(), CliError> {
+async fn wait_for_writes(writers: &Writers, description: &str) -> Result<(), CliError> {
     let goal = writers.acknowledged()?.saturating_add(REQUIRED_WRITES);
+
+    // The outer `Err` makes `wait_for` try again. A failed writer is returned as `Ok(Err(..))`,
+    // which ends the wait at once.
     wait_for(description, STEP_TIMEOUT, || async {
         match writers.acknowledged() {
             Ok(count) if count >= goal => Ok(Ok(())),
@@ -214,13 +218,14 @@ async fn kill_leader(
     writers: &Writers,
 ) -> Result<u64, CliError> {
     story.begin("The leader is killed (kill -9) while other machines escrow all the time")?;
-    more_writes(writers, "background writes before the kill").await?;
+    wait_for_writes(writers, "background writes before the kill").await?;
     let leader = stage.cluster.leader().await?;
 
+    // Discard the gaps so far, so that only the gap that the kill causes is measured.
     writers.take_longest_gap();
-    let killed = Instant::now();
+    let kill_time = Instant::now();
     stage.cluster.kill_node(leader).await?;
-    more_writes(writers, "background writes after the kill").await?;
+    wait_for_writes(writers, "background writes after the kill").await?;
     let gap = writers.take_longest_gap();
 
     let next = stage.cluster.leader().await?;
@@ -232,7 +237,7 @@ async fn kill_leader(
     story.note(format!("writes paused for {} ms, and none failed", gap.as_millis()))?;
     story.note(format!(
         "({REQUIRED_WRITES} more keys were escrowed within {:.1} s of the kill)",
-        killed.elapsed().as_secs_f64()
+        kill_time.elapsed().as_secs_f64()
     ))?;
     story.pass()?;
     Ok(leader)
@@ -249,14 +254,14 @@ async fn disclose(story: &mut Narrator, stage: &DemoState) -> Result<(), CliErro
 
     for key in &stage.keys {
         let prefix = key.escrow.protector.prefix();
-        let found = stage.help_desk.find_keys(KeyQuery::Prefix(prefix)).await?;
-        let wanted = key.escrow.protector.to_string();
-        if !found.keys.iter().any(|listed| listed.protector_id == wanted) {
+        let response = stage.help_desk.find_keys(KeyQuery::Prefix(prefix)).await?;
+        let key_id = key.escrow.protector.to_string();
+        if !response.keys.iter().any(|listed_key| listed_key.protector_id == key_id) {
             return Err(CliError::failed(format!("key {prefix}... was not found")));
         }
 
-        let disclosed = stage.help_desk.disclose(&key.request()?).await?;
-        if !key.matches(&disclosed) {
+        let disclosure = stage.help_desk.disclose(&key.request()?).await?;
+        if !key.matches(&disclosure) {
             return Err(CliError::failed(format!("key {prefix}... differs from the escrowed key")));
         }
 
@@ -264,19 +269,19 @@ async fn disclose(story: &mut Narrator, stage: &DemoState) -> Result<(), CliErro
             "{prefix} -> {} (same as escrowed; {}, audit record {})",
             key.display_text(),
             key.reason,
-            disclosed.audit.sequence
+            disclosure.audit.sequence
         ))?;
     }
 
     story.pass()
 }
 
-async fn report(story: &mut Narrator, stage: &DemoState) -> Result<(), CliError> {
+async fn show_report(story: &mut Narrator, stage: &DemoState) -> Result<(), CliError> {
     story.begin("A report lists the volumes whose disclosed key has not been rotated")?;
 
-    let report = Report::NotRotated.name().to_owned();
-    let report =
-        stage.help_desk.report(&v1::RunReportRequest { report, ..Default::default() }).await?;
+    let request =
+        v1::RunReportRequest { report: Report::NotRotated.name().to_owned(), ..Default::default() };
+    let report = stage.help_desk.report(&request).await?;
     let heading = report_heading(&report.head);
     let view = holdfast_cli::compliance::report::read(report, heading).await?;
     story.show(&view)?;
@@ -290,16 +295,16 @@ async fn report(story: &mut Narrator, stage: &DemoState) -> Result<(), CliError>
     story.pass()
 }
 
-async fn restart(story: &mut Narrator, stage: &mut DemoState, killed: u64) -> Result<(), CliError> {
+async fn restart(story: &mut Narrator, stage: &mut DemoState, node: u64) -> Result<(), CliError> {
     story.begin("The dead server is started again and catches up")?;
 
-    let begun = Instant::now();
-    stage.cluster.start_node(killed).await?;
-    let index = stage.cluster.wait_caught_up(killed, STEP_TIMEOUT).await?;
+    let start_time = Instant::now();
+    stage.cluster.start_node(node).await?;
+    let index = stage.cluster.wait_caught_up(node, STEP_TIMEOUT).await?;
 
-    let took = begun.elapsed().as_secs_f64();
+    let seconds = start_time.elapsed().as_secs_f64();
     story.note(format!(
-        "server {killed} has applied everything up to log index {index}, {took:.1} \
+        "server {node} has applied everything up to log index {index}, {seconds:.1} \
          s after its start"
     ))?;
     story.pass()
@@ -323,11 +328,12 @@ async fn seal(story: &mut Narrator, stage: &DemoState, writers: &Writers) -> Res
         Ok(_) => return Err(CliError::failed("a sealed cluster has disclosed a key")),
     }
 
-    more_writes(writers, "background writes while sealed").await?;
+    wait_for_writes(writers, "background writes while sealed").await?;
     story.note("laptops can still escrow: storing a key does not require decrypting it")?;
 
     administrator.unseal_cluster().await?;
-    if !key.matches(&stage.help_desk.disclose(&key.request()?).await?) {
+    let disclosure = stage.help_desk.disclose(&key.request()?).await?;
+    if !key.matches(&disclosure) {
         return Err(CliError::failed(format!("key {prefix}... differs from the escrowed key")));
     }
 
@@ -338,13 +344,18 @@ async fn seal(story: &mut Narrator, stage: &DemoState, writers: &Writers) -> Res
 async fn delete_state_store(
     story: &mut Narrator,
     stage: &mut DemoState,
-    killed: u64,
+    dead_node: u64,
     writers: &Writers,
 ) -> Result<(), CliError> {
     story.begin("Another server is stopped, loses its database, and is started")?;
 
-    let other = stage.cluster.nodes().iter().map(crate::local_cluster::LocalNode::id);
-    let other = other.into_iter().find(|id| *id != killed).ok_or(LocalError::NoNode(0))?;
+    let other = stage
+        .cluster
+        .nodes()
+        .iter()
+        .map(crate::local_cluster::LocalNode::id)
+        .find(|id| *id != dead_node)
+        .ok_or(LocalError::NoNode(0))?;
     stage.cluster.stop_node(other).await?;
     let view = stage.cluster.node(other)?.data_dir().join("state");
     std::fs::remove_dir_all(&view)
@@ -354,7 +365,7 @@ async fn delete_state_store(
         "server {other}: its database directory is deleted; only log and snapshots are left"
     ))?;
 
-    more_writes(writers, "background writes without it").await?;
+    wait_for_writes(writers, "background writes without it").await?;
     stage.cluster.start_node(other).await?;
     let index = stage.cluster.wait_caught_up(other, STEP_TIMEOUT).await?;
 
@@ -364,13 +375,17 @@ async fn delete_state_store(
     story.pass()
 }
 
-async fn audit(story: &mut Narrator, stage: &DemoState, written: u64) -> Result<(), CliError> {
+async fn verify_audit_log(
+    story: &mut Narrator,
+    stage: &DemoState,
+    write_count: u64,
+) -> Result<(), CliError> {
     story.begin("The auditor reads the audit log and verifies it")?;
 
     let writer = format!("agent/{}", stage.writer_device);
     let mut listing = stage.auditor.audit_records(&AuditFilter::default());
     let mut chain = ChainVerifier::new();
-    let mut shown = Vec::new();
+    let mut shown_records = Vec::new();
     let mut background: u64 = 0;
     let mut receipts = 0_usize;
 
@@ -378,12 +393,13 @@ async fn audit(story: &mut Narrator, stage: &DemoState, written: u64) -> Result<
         for record in page {
             chain.verify_next(&record)?;
             let head = chain.head();
-            receipts = receipts
-                .saturating_add(stage.keys.iter().filter(|key| key.is_recorded_at(head)).count());
+            let matching_receipts =
+                stage.keys.iter().filter(|key| key.is_recorded_at(head)).count();
+            receipts = receipts.saturating_add(matching_receipts);
             if record.actor == writer {
                 background = background.saturating_add(1);
             } else {
-                shown.push(RecordView::try_from(record)?);
+                shown_records.push(RecordView::try_from(record)?);
             }
         }
     }
@@ -391,14 +407,14 @@ async fn audit(story: &mut Narrator, stage: &DemoState, written: u64) -> Result<
 
     story.show(&RecordsView {
         archived_sequence: 0,
-        records: shown,
+        records: shown_records,
         wording: Default::default(),
     })?;
     story.note(format!("(and {background} escrows of the background writers)"))?;
 
-    if background < written {
+    if background < write_count {
         return Err(CliError::failed(format!(
-            "{written} background writes were acknowledged, but {background} are on record"
+            "{write_count} background writes were acknowledged, but {background} are on record"
         )));
     }
     if receipts < stage.keys.len() {
@@ -412,10 +428,10 @@ async fn audit(story: &mut Narrator, stage: &DemoState, written: u64) -> Result<
     story.pass()
 }
 
-async fn compare(story: &mut Narrator, stage: &DemoState) -> Result<(), CliError> {
+async fn compare_states(story: &mut Narrator, stage: &DemoState) -> Result<(), CliError> {
     story.begin("All three servers have the same state")?;
-    let (index, digest) = stage.cluster.wait_same_digest(STEP_TIMEOUT).await?;
-    story.note(format!("at log index {index} the digest of each server's state is"))?;
-    story.note(digest)?;
+    let state = stage.cluster.wait_same_digest(STEP_TIMEOUT).await?;
+    story.note(format!("at log index {} the digest of each server's state is", state.index))?;
+    story.note(state.digest)?;
     story.pass()
 }

@@ -27,7 +27,7 @@ use uuid::Uuid;
 
 use crate::demo::keys;
 use crate::local_cluster::{
-    ADMINISTRATOR, LocalCluster, LocalError, LocalOptions, write_atomically, write_json,
+    ADMINISTRATOR, LocalCluster, LocalError, LocalNode, LocalOptions, write_atomically, write_json,
 };
 use environment::environment;
 pub(crate) use portal::DevPortal;
@@ -38,9 +38,11 @@ const SUPERVISE_INTERVAL: Duration = Duration::from_millis(200);
 /// it.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// Volume id in the example commands that `holdfast dev` prints on its first start. The
-/// documentation uses it too, as it does the key id `PROTECTOR`.
+/// documentation uses this volume id and the key id `PROTECTOR` too.
 const VOLUME: u128 = 0x0b9f_9d8e_5d0b_4a0e_9d57_6c1f_0c6f_3a10;
 const PROTECTOR: u128 = 0x1854_c11f_6b44_08b0_91db_121a_2fbf_9ac0;
+/// The process id that is shown for a server that is not running.
+const NO_PID: u32 = 0;
 /// The UUID that serves as device id, volume id and key id of the sample key for the portal.
 const SAMPLE: u128 = 0x4812_e034_2a5d_4c1b_8f0e_63d1_7ab2_95c4;
 
@@ -103,14 +105,14 @@ async fn execute(context: &Context, args: DevArgs) -> CommandResult {
     let example = Example::new(has_data);
     let devices = if has_data { 0 } else { args.devices };
     let outcome = tokio::select! {
-        served = serve(&mut cluster, printer, &public, &example, devices) => served,
+        result = serve(&mut cluster, printer, &public, &example, devices) => result,
         () = stop.wait() => Ok(()),
     };
 
     printer.progress("stopping the servers");
-    let stopped = cluster.stop().await;
+    let shutdown = cluster.stop().await;
     outcome?;
-    stopped?;
+    shutdown?;
 
     printer.progress(
         "all servers have stopped; the next start on this directory brings the same data back",
@@ -146,15 +148,10 @@ async fn serve(
         installation::complete(cluster, printer).await?;
     }
 
-    let describe = |cluster: &LocalCluster| {
-        let view = DevView::new(cluster, &identities, public, example);
-        write_atomically(&cluster.dir().join("environment"), environment(&view).as_bytes())?;
-        write_json(&cluster.dir().join("dev.json"), &view)?;
-        Ok::<_, LocalError>(view)
-    };
-    printer.print(&describe(cluster)?)?;
+    let view = publish_view(cluster, &identities, public, example)?;
+    printer.print(&view)?;
 
-    let mut ended: BTreeMap<u64, Instant> = BTreeMap::new();
+    let mut exit_times: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         match cluster.check_running() {
             Ok(()) => {}
@@ -163,39 +160,53 @@ async fn serve(
                     "server {node} has ended ({status}); it is started again in {} seconds",
                     RESTART_DELAY.as_secs()
                 ));
-                ended.insert(node, Instant::now());
-                // Rewrite the files now, because the server's process id may soon be reused.
-                describe(cluster)?;
+                exit_times.insert(node, Instant::now());
+                // Rewrite the files at once: they still contain the ended server's process id,
+                // which the system may soon give to another process.
+                publish_view(cluster, &identities, public, example)?;
             }
             Err(error) => return Err(error.into()),
         }
 
-        let due: Vec<u64> = ended
+        let due_nodes: Vec<u64> = exit_times
             .iter()
-            .filter(|(_, at)| at.elapsed() >= RESTART_DELAY)
+            .filter(|(_, exit_time)| exit_time.elapsed() >= RESTART_DELAY)
             .map(|(node, _)| *node)
             .collect();
-        for node in due {
+        for node in due_nodes {
             match cluster.start_node(node).await {
-                Ok(()) => ended.remove(&node),
-                Err(LocalError::Exited { .. }) => ended.insert(node, Instant::now()),
+                Ok(()) => exit_times.remove(&node),
+                Err(LocalError::Exited { .. }) => exit_times.insert(node, Instant::now()),
                 Err(error) => return Err(error.into()),
             };
 
-            let view = describe(cluster)?;
+            let view = publish_view(cluster, &identities, public, example)?;
             let pid = view
                 .nodes
                 .iter()
                 .find(|node_view| node_view.node_id == node)
-                .map_or(0, |node_view| node_view.pid);
+                .map_or(NO_PID, |node_view| node_view.pid);
             printer.progress(match pid {
-                0 => format!("server {node} ended again; see its log"),
+                NO_PID => format!("server {node} ended again; see its log"),
                 pid => format!("server {node} is started again, process id {pid}"),
             });
         }
 
         tokio::time::sleep(SUPERVISE_INTERVAL).await;
     }
+}
+
+/// Writes the files that describe the running cluster, and returns their content.
+fn publish_view(
+    cluster: &LocalCluster,
+    identities: &Identities,
+    public: &PublicEndpoints,
+    example: &Example,
+) -> Result<DevView, LocalError> {
+    let view = DevView::new(cluster, identities, public, example);
+    write_atomically(&cluster.dir().join("environment"), environment(&view).as_bytes())?;
+    write_json(&cluster.dir().join("dev.json"), &view)?;
+    Ok(view)
 }
 
 fn log_table(level: &str) -> toml::Value {
@@ -208,8 +219,9 @@ fn log_table(level: &str) -> toml::Value {
 /// defaults, an election can time out again and again before the votes are on disk.
 fn raft_table() -> toml::Value {
     let timeouts = [("heartbeat_ms", 150), ("election_min_ms", 1000), ("election_max_ms", 1600)];
-    let entries = timeouts.into_iter().map(|(key, ms)| (key.to_owned(), toml::Value::Integer(ms)));
-    toml::Value::Table(entries.collect())
+    let table =
+        timeouts.into_iter().map(|(key, ms)| (key.to_owned(), toml::Value::Integer(ms))).collect();
+    toml::Value::Table(table)
 }
 
 /// The endpoints for users and devices that have no certificate.
@@ -218,7 +230,8 @@ struct PublicEndpoints {
     portal: String,
 }
 
-/// Escrows the sample key for the portal. On a later start, the key already exists.
+/// Escrows the sample key for the portal. On a later start the key already exists, so a conflict
+/// counts as success.
 async fn escrow_sample(cluster: &LocalCluster) -> Result<(), CliError> {
     let device = DeviceId::new(Uuid::from_u128(SAMPLE));
     let Some(mut sample) = keys::all(device)?.into_iter().next() else { return Ok(()) };
@@ -248,8 +261,9 @@ async fn escrow_sample(cluster: &LocalCluster) -> Result<(), CliError> {
     client.report_compliance(report).await?;
 
     match client.escrow(&sample.escrow, &sample.key, None).await {
+        Ok(_) => Ok(()),
         Err(ClientError::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => Ok(()),
-        escrowed => Ok(escrowed.map(drop)?),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -290,6 +304,8 @@ impl Identities {
 
         let second: OperatorName = crate::local_cluster::SECOND_ADMINISTRATOR.parse()?;
         cluster.grant(&second, &[Role::Administrator]).await?;
+
+        // The call issues the second administrator's certificate. Its paths are not needed here.
         cluster.operator(&second)?;
 
         Ok(Self {
@@ -312,12 +328,37 @@ struct NodeView {
     log: PathBuf,
 }
 
+impl NodeView {
+    fn new(node: &LocalNode) -> Self {
+        Self {
+            node_id: node.id(),
+            pid: node.pid().unwrap_or(NO_PID),
+            client_address: node.ports().client_address(),
+            peer_address: node.ports().peer_address(),
+            http_address: node.ports().http_address(),
+            data_dir: node.data_dir(),
+            log: node.log_path(),
+        }
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct IdentityView {
     name: String,
     roles: Vec<&'static str>,
     cert: PathBuf,
     key: PathBuf,
+}
+
+impl IdentityView {
+    fn new(name: &str, roles: &[&'static str], paths: &IssuedPaths) -> Self {
+        Self {
+            name: name.to_owned(),
+            roles: roles.to_vec(),
+            cert: paths.certificate.clone(),
+            key: paths.private_key.clone(),
+        }
+    }
 }
 
 /// Output of `holdfast dev`: the addresses, files and identities needed to use the cluster.
@@ -354,22 +395,6 @@ impl DevView {
         public: &PublicEndpoints,
         example: &Example,
     ) -> Self {
-        let node = |node: &crate::local_cluster::LocalNode| NodeView {
-            node_id: node.id(),
-            pid: node.pid().unwrap_or_default(),
-            client_address: node.ports().client_address(),
-            peer_address: node.ports().peer_address(),
-            http_address: node.ports().http_address(),
-            data_dir: node.data_dir(),
-            log: node.log_path(),
-        };
-        let identity = |name: &str, roles: &[&'static str], paths: &IssuedPaths| IdentityView {
-            name: name.to_owned(),
-            roles: roles.to_vec(),
-            cert: paths.certificate.clone(),
-            key: paths.private_key.clone(),
-        };
-
         let pki = cluster.pki();
         let device = cluster.device().to_string();
         Self {
@@ -382,18 +407,26 @@ impl DevView {
             operator_ca: pki.ca_path(CaKind::Operator),
             pki_dir: pki.directory().to_owned(),
             pid: std::process::id(),
-            nodes: cluster.nodes().iter().map(node).collect(),
-            administrator: identity(ADMINISTRATOR, &["administrator"], &identities.administrator),
-            help_desk: identity("helpdesk", &["help-desk", "report-reader"], &identities.help_desk),
-            auditor: identity("auditor", &["auditor"], &identities.auditor),
-            agent: identity(&format!("agent/{device}"), &[], &identities.agent),
+            nodes: cluster.nodes().iter().map(NodeView::new).collect(),
+            administrator: IdentityView::new(
+                ADMINISTRATOR,
+                &["administrator"],
+                &identities.administrator,
+            ),
+            help_desk: IdentityView::new(
+                "helpdesk",
+                &["help-desk", "report-reader"],
+                &identities.help_desk,
+            ),
+            auditor: IdentityView::new("auditor", &["auditor"], &identities.auditor),
+            agent: IdentityView::new(&format!("agent/{device}"), &[], &identities.agent),
             device_id: device,
             identities: cluster.identities(),
             example: example.clone(),
         }
     }
 
-    fn as_identity(identity: &IdentityView) -> String {
+    fn export_identity_command(identity: &IdentityView) -> String {
         format!(
             "export HOLDFAST_CERT={} HOLDFAST_KEY={}",
             shell_quoted(&identity.cert),
@@ -436,12 +469,12 @@ impl Show for DevView {
             .line(format!("export HOLDFAST_CACERT={}", shell_quoted(&self.node_ca)))
             .line("")
             .line("# as the administrator: show the cluster status and the grants")
-            .line(Self::as_identity(&self.administrator))
+            .line(Self::export_identity_command(&self.administrator))
             .line("holdfast cluster status")
             .line("holdfast user list")
             .line("")
             .line("# as a device: encrypt a recovery key here and escrow it")
-            .line(Self::as_identity(&self.agent))
+            .line(Self::export_identity_command(&self.agent))
             .line(
                 "echo 471207-278498-422125-177177-561902-537405-468006-693451 | \
                  holdfast key escrow \\",
@@ -452,14 +485,14 @@ impl Show for DevView {
             ))
             .line("")
             .line("# as the help desk: find it by its first eight digits, and disclose it")
-            .line(Self::as_identity(&self.help_desk))
+            .line(Self::export_identity_command(&self.help_desk))
             .line(format!("holdfast key find {}", protector.prefix()))
             .line(format!(
                 "holdfast key disclose {protector} --reason LOST_PIN --user 'CORP\\alice'"
             ))
             .line("")
             .line("# as the auditor: see who did what, and verify that nothing was changed")
-            .line(Self::as_identity(&self.auditor))
+            .line(Self::export_identity_command(&self.auditor))
             .line("holdfast audit list")
             .line("holdfast audit verify")
             .line("")

@@ -22,7 +22,7 @@ use std::time::Duration;
 use holdfast_proto::v1;
 use uuid::Uuid;
 
-pub use conditions::{http_get, wait_for};
+pub use conditions::{CommonState, HttpResponse, http_get, wait_for};
 pub use error::LocalError;
 pub use files::NodePorts;
 pub(crate) use files::{write_atomically, write_json};
@@ -91,7 +91,8 @@ impl LocalCluster {
     }
 
     /// Like [`LocalCluster::prepare`], for servers whose clock is up to `backdate_ms` milliseconds
-    /// behind: all certificates are already valid at that time.
+    /// behind. The certificates are backdated by that much, so that those servers already accept
+    /// them.
     pub(crate) fn prepare_backdated(
         mut options: LocalOptions,
         backdate_ms: u64,
@@ -116,8 +117,8 @@ impl LocalCluster {
 
         let path = dir.join("local.json");
         let (description, claims) = match Description::read(&path)? {
-            // Until the cluster is initialised, its ports are not fixed and can be replaced if they
-            // are in use.
+            // Keep the recorded ports if the cluster is initialised, because they are then fixed,
+            // or if they are all free. Otherwise choose new ports.
             Some(existing)
                 if existing.initialised
                     || existing.nodes.iter().all(|node| ports::check(node).is_ok()) =>
@@ -127,9 +128,9 @@ impl LocalCluster {
             }
             Some(_) | None => {
                 let (nodes, claims) = ports::choose(&[1, 2, 3])?;
-                let created = Description::new(nodes, DeviceId::new(Uuid::new_v4()));
-                write_json(&path, &created)?;
-                (created, claims)
+                let description = Description::new(nodes, DeviceId::new(Uuid::new_v4()));
+                write_json(&path, &description)?;
+                (description, claims)
             }
         };
 
@@ -150,7 +151,7 @@ impl LocalCluster {
 
         let hosts = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
         let subject = Subject::Node { id: NodeId::new(ports.id), hosts };
-        let identity = self.issued(&subject, &dir, &format!("node-{}", ports.id))?;
+        let identity = self.ensure_issued(&subject, &dir, &format!("node-{}", ports.id))?;
 
         let node = LocalNode::new(ports, dir);
         let root_key = self.options.dir.join("root.key");
@@ -160,7 +161,12 @@ impl LocalCluster {
     }
 
     /// Issues a certificate, or returns the one that was issued earlier.
-    fn issued(&self, subject: &Subject, dir: &Path, stem: &str) -> Result<IssuedPaths, LocalError> {
+    fn ensure_issued(
+        &self,
+        subject: &Subject,
+        dir: &Path,
+        stem: &str,
+    ) -> Result<IssuedPaths, LocalError> {
         let paths = IssuedPaths {
             certificate: dir.join(format!("{stem}.pem")),
             private_key: dir.join(format!("{stem}.key")),
@@ -242,8 +248,9 @@ impl LocalCluster {
 
     /// Returns all client addresses, separated by commas.
     pub fn endpoints(&self) -> String {
-        let addresses = self.nodes.iter().map(|node| node.ports().client_address());
-        addresses.collect::<Vec<_>>().join(",")
+        let addresses: Vec<_> =
+            self.nodes.iter().map(|node| node.ports().client_address()).collect();
+        addresses.join(",")
     }
 
     /// Returns the path of the CA that clients pin.
@@ -259,13 +266,13 @@ impl LocalCluster {
     /// Returns an operator's certificate and key, and issues them if needed.
     pub fn operator(&self, name: &OperatorName) -> Result<IssuedPaths, LocalError> {
         let stem = format!("operator-{name}");
-        self.issued(&Subject::Operator(name.clone()), &self.identities(), &stem)
+        self.ensure_issued(&Subject::Operator(name.clone()), &self.identities(), &stem)
     }
 
     /// Returns a device's certificate and key, and issues them if needed.
     pub fn agent(&self, device: DeviceId) -> Result<IssuedPaths, LocalError> {
         let stem = format!("agent-{device}");
-        self.issued(&Subject::Agent(device), &self.identities(), &stem)
+        self.ensure_issued(&Subject::Agent(device), &self.identities(), &stem)
     }
 
     /// Creates a client for all nodes with the given certificate.
@@ -290,7 +297,8 @@ impl LocalCluster {
 
     /// Creates a client for the first administrator.
     pub fn administrator(&self) -> Result<Client, LocalError> {
-        self.client(&self.operator(&administrator()?)?)
+        let identity = self.operator(&administrator()?)?;
+        self.client(&identity)
     }
 
     /// Grants roles as the first administrator. Existing grants are skipped, so that they create no
@@ -298,13 +306,14 @@ impl LocalCluster {
     pub async fn grant(&self, operator: &OperatorName, roles: &[Role]) -> Result<(), LocalError> {
         let client = self.administrator()?;
         let grants = client.grants().await?;
-        let is_granted = |role: Role| {
-            let is_for_operator = |grant: &v1::Grant| grant.grantee == operator.as_str();
-            grants.iter().any(|grant| is_for_operator(grant) && grant.role() == wire::role(role))
-        };
 
-        for role in roles.iter().filter(|role| !is_granted(**role)) {
-            client.grant(operator, *role).await?;
+        for &role in roles {
+            let is_granted = grants.iter().any(|grant| {
+                grant.grantee == operator.as_str() && grant.role() == wire::role(role)
+            });
+            if !is_granted {
+                client.grant(operator, role).await?;
+            }
         }
         Ok(())
     }

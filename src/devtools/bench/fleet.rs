@@ -32,14 +32,15 @@ use uuid::Uuid;
 
 use super::load::histogram;
 use super::report::Latency;
-use super::usage::{UsageDelta, UsageSample};
-use super::{BenchArgs, directory};
+use super::usage::{ServerProcess, UsageDelta, UsageSample};
+use super::{BenchArgs, WorkingDirectory};
 use crate::local_cluster::{LocalCluster, LocalOptions};
 
 /// Maximum number of attempts per phase before a simulated device counts as failed.
 const MAX_ATTEMPTS: u32 = 8;
-/// Maximum number of devices that enrol at a time. All have one address, from which a server
-/// accepts 64 connections without a certificate. More devices would evict each other and back off.
+/// Maximum number of devices that enrol at a time. All simulated devices share one address, and a
+/// server accepts only 64 connections without a certificate from one address. With more devices,
+/// the connections would evict each other, and the devices would back off.
 const MAX_CONCURRENT_ENROLMENTS: u64 = 48;
 /// Number of file descriptors that the fleet benchmark needs in addition to one spool lock per
 /// device and three per call.
@@ -69,8 +70,14 @@ impl WorkloadPhase {
     async fn run(&self, device: &mut FleetDevice) -> Result<(), FleetError> {
         match self {
             Self::Enrol(token) => device.enrol(token).await,
-            Self::Protect => device.call(false).await,
-            Self::Report | Self::CheckIn => device.call(true).await,
+            Self::Protect => {
+                let sends_report = false;
+                device.call(sends_report).await
+            }
+            Self::Report | Self::CheckIn => {
+                let sends_report = true;
+                device.call(sends_report).await
+            }
         }
     }
 }
@@ -110,58 +117,72 @@ struct PhaseCounters {
     troubles: BTreeMap<String, u64>,
 }
 
+/// The counters and the duration of a completed phase.
+struct PhaseRun {
+    counters: PhaseCounters,
+    duration: Duration,
+}
+
+/// The outcome of all attempts of one device in one phase.
+struct CallOutcome {
+    /// The error of each failed attempt.
+    troubles: Vec<String>,
+    succeeded: bool,
+}
+
 pub(super) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
     raise_file_limit(args)?;
-    let (dir, _temporary) = directory(args)?;
+    let dir = WorkingDirectory::new(args)?;
 
     let report = if args.local {
-        let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir)?)?;
+        let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir.path)?)?;
         context.printer.progress("starting three servers");
-        let measured = local(context.printer, args, &mut cluster).await;
-        let stopped = cluster.stop().await;
-        let report = measured?;
-        stopped?;
+        let measurement = measure_local(context.printer, args, &mut cluster).await;
+        let shutdown = cluster.stop().await;
+        let report = measurement?;
+        shutdown?;
         report
     } else {
-        let (config, token) = remote(context, args)?;
-        measure(context.printer, args, &config, token, &dir, &[]).await?
+        let (config, token) = remote_setup(context, args)?;
+        measure(context.printer, args, &config, token, &dir.path, &[]).await?
     };
 
     context.printer.print(&report)?;
-    let failed = report.phases.iter().any(|phase| phase.failed > 0);
-    Ok(if failed { Exit::Partial } else { Exit::Ok })
+    let has_failures = report.phases.iter().any(|phase| phase.failed > 0);
+    Ok(if has_failures { Exit::Partial } else { Exit::Ok })
 }
 
 /// Raises the open file limit if needed, because each device keeps its spool's lock file open.
 fn raise_file_limit(args: &BenchArgs) -> Result<(), CliError> {
-    let wanted = u64::from(args.devices)
+    // Each device needs one file descriptor for its spool lock, and each concurrent call needs
+    // three.
+    let needed_files = u64::from(args.devices)
         .saturating_add(args.clients.saturating_mul(3))
         .saturating_add(EXTRA_FILE_DESCRIPTORS);
     let limit = getrlimit(Resource::Nofile);
-    if limit.current.is_none_or(|current| current >= wanted) {
+    if limit.current.is_none_or(|current| current >= needed_files) {
         return Ok(());
     }
 
-    if let Some(most) = limit.maximum.filter(|most| *most < wanted) {
+    if let Some(hard_limit) = limit.maximum.filter(|hard_limit| *hard_limit < needed_files) {
         let problem = format!(
-            "the devices need {wanted} open files, but the limit is {most} (ulimit -n): reduce \
-             --devices"
+            "the devices need {needed_files} open files, but the limit is {hard_limit} \
+             (ulimit -n): reduce --devices"
         );
         return Err(CliError::usage(problem));
     }
 
-    setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit })
-        .map_err(|error| CliError::failed(format!("allowing {wanted} open files: {error}")))
+    setrlimit(Resource::Nofile, Rlimit { current: Some(needed_files), ..limit })
+        .map_err(|error| CliError::failed(format!("allowing {needed_files} open files: {error}")))
 }
 
-async fn local(
+async fn measure_local(
     printer: Printer,
     args: &BenchArgs,
     cluster: &mut LocalCluster,
 ) -> Result<Report, CliError> {
     cluster.start().await?;
-    let pids: Vec<_> =
-        cluster.nodes().iter().filter_map(|node| Some((node.id(), node.pid()?))).collect();
+    let processes = ServerProcess::all(cluster);
 
     let administrator = cluster.administrator()?;
     if administrator.agent_cas().await?.is_empty() {
@@ -174,16 +195,17 @@ async fn local(
     let new_token = NewToken { token, binding, ttl: Duration::from_secs(24 * 3600) };
     let token = administrator.issue_token(new_token).await?.setup.token;
 
-    let list = |addresses: &str| addresses.split(',').map(str::to_owned).collect();
-    let config = config(list(&cluster.endpoints()), &cluster.client_ca())?;
-    let report = measure(printer, args, &config, token, &cluster.dir().join("fleet"), &pids).await;
+    let servers = cluster.endpoints().split(',').map(str::to_owned).collect();
+    let config = agent_config(servers, &cluster.client_ca())?;
+    let report =
+        measure(printer, args, &config, token, &cluster.dir().join("fleet"), &processes).await;
     cluster.check_running()?;
     report
 }
 
 /// Returns the agent configuration and enrolment token for the cluster given by flags and
 /// environment.
-fn remote(context: &Context, args: &BenchArgs) -> Result<(Config, EnrolmentToken), CliError> {
+fn remote_setup(context: &Context, args: &BenchArgs) -> Result<(Config, EnrolmentToken), CliError> {
     let (Some(addr), Some(ca), Some(token)) =
         (&context.connection.addr, &context.connection.cacert, &args.token_file)
     else {
@@ -193,10 +215,10 @@ fn remote(context: &Context, args: &BenchArgs) -> Result<(Config, EnrolmentToken
 
     let servers = addr.split(',').map(str::to_owned).collect();
     let token = SetupFile::read_private(token)?.token;
-    Ok((config(servers, ca)?, token))
+    Ok((agent_config(servers, ca)?, token))
 }
 
-fn config(servers: Vec<String>, ca: &Path) -> Result<Config, CliError> {
+fn agent_config(servers: Vec<String>, ca: &Path) -> Result<Config, CliError> {
     let layer = Layer { servers: Some(servers), node_ca: Some(ca.to_owned()), ..Layer::default() };
     Config::from_layer(layer).map_err(|error| CliError::usage(error.to_string()))
 }
@@ -207,13 +229,14 @@ async fn measure(
     config: &Config,
     token: EnrolmentToken,
     dir: &Path,
-    pids: &[(u64, u32)],
+    processes: &[ServerProcess],
 ) -> Result<Report, CliError> {
     let before = UsageSample::of(&[]);
     let mut devices = Vec::new();
     for _ in 0..args.devices {
-        let device = FleetDevice::new(config, dir.join(Uuid::new_v4().to_string()));
-        devices.push(device.map_err(|error| CliError::failed(with_causes(&error)))?);
+        let device = FleetDevice::new(config, dir.join(Uuid::new_v4().to_string()))
+            .map_err(|error| CliError::failed(with_causes(&error)))?;
+        devices.push(device);
     }
 
     let mut phases = Vec::new();
@@ -232,19 +255,19 @@ async fn measure(
 
         let handle = Handle::current();
         let phase = Arc::new(phase);
-        let usage = UsageSample::of(pids);
+        let usage_before = UsageSample::of(processes);
         let name = phase.name();
-        let calling = tokio::task::spawn_blocking(move || {
-            let called = call_all(&handle, &mut devices, clients, window, &phase);
-            (devices, called)
-        });
-        let (returned, called) = calling
-            .await
-            .map_err(|error| CliError::failed(format!("the devices ended: {error}")))?;
-        devices = returned;
+        let (returned_devices, result) = tokio::task::spawn_blocking(move || {
+            let result = call_all(&handle, &mut devices, clients, window, &phase);
+            (devices, result)
+        })
+        .await
+        .map_err(|error| CliError::failed(format!("the devices ended: {error}")))?;
+        devices = returned_devices;
 
-        let (tally, took) = called?;
-        phases.push(PhaseResult::new(name, &tally, took, UsageSample::of(pids).since(&usage)));
+        let PhaseRun { counters, duration } = result?;
+        let usage = UsageSample::of(processes).since(&usage_before);
+        phases.push(PhaseResult::new(name, &counters, duration, usage));
     }
 
     let memory = UsageSample::of(&[]).since(&before).client.rss_bytes;
@@ -260,7 +283,7 @@ fn call_all(
     clients: u64,
     window: Duration,
     phase: &WorkloadPhase,
-) -> Result<(PhaseCounters, Duration), CliError> {
+) -> Result<PhaseRun, CliError> {
     let latency =
         histogram().map_err(|error| CliError::failed(format!("creating a histogram: {error}")))?;
     let tally =
@@ -271,7 +294,7 @@ fn call_all(
         .iter_mut()
         .map(|device| (window.mul_f64(rng.random_range(0.0..=1.0)), device))
         .collect();
-    order.sort_by_key(|(at, _)| *at);
+    order.sort_by_key(|(offset, _)| *offset);
     let queue = Mutex::new(order.into_iter());
 
     let started = Instant::now();
@@ -282,40 +305,38 @@ fn call_all(
                     // A separate statement, so that the queue lock is released while the device
                     // makes its call.
                     let next = queue.lock().next();
-                    let Some((at, device)) = next else { return };
+                    let Some((offset, device)) = next else { return };
 
-                    let begun = if window.is_zero() { started.elapsed() } else { at };
-                    let (troubles, succeeded) = handle.block_on(async {
-                        tokio::time::sleep(at.saturating_sub(started.elapsed())).await;
-                        call(device, phase).await
+                    // With a window, the latency counts from the scheduled time and so includes
+                    // queueing. Without a window, all devices are due at once, so it counts from
+                    // the actual start of the call.
+                    let call_start = if window.is_zero() { started.elapsed() } else { offset };
+                    let outcome = handle.block_on(async {
+                        tokio::time::sleep(offset.saturating_sub(started.elapsed())).await;
+                        call_with_retries(device, phase).await
                     });
-                    tally.lock().record(
-                        started.elapsed().saturating_sub(begun),
-                        troubles,
-                        succeeded,
-                    );
+                    tally.lock().record_call(started.elapsed().saturating_sub(call_start), outcome);
                 }
             });
         }
     });
 
-    Ok((tally.into_inner(), started.elapsed()))
+    Ok(PhaseRun { counters: tally.into_inner(), duration: started.elapsed() })
 }
 
 /// Runs one phase for one simulated device, retrying with the agent's backoff until it succeeds or
-/// attempts run out. Returns the error of each failed attempt, and whether the phase finally
-/// succeeded.
-async fn call(device: &mut FleetDevice, phase: &WorkloadPhase) -> (Vec<String>, bool) {
+/// attempts run out.
+async fn call_with_retries(device: &mut FleetDevice, phase: &WorkloadPhase) -> CallOutcome {
     let mut backoff = CALL_BACKOFF;
     let mut troubles = Vec::new();
     loop {
         match phase.run(device).await {
-            Ok(()) => return (troubles, true),
+            Ok(()) => return CallOutcome { troubles, succeeded: true },
             Err(error) => troubles.push(with_causes(&error)),
         }
 
         if backoff.failures().saturating_add(1) >= MAX_ATTEMPTS {
-            return (troubles, false);
+            return CallOutcome { troubles, succeeded: false };
         }
         let pause = backoff.next_with_full_jitter(None, &mut rand::rng());
         tokio::time::sleep(pause).await;
@@ -323,16 +344,19 @@ async fn call(device: &mut FleetDevice, phase: &WorkloadPhase) -> (Vec<String>, 
 }
 
 impl PhaseCounters {
-    fn record(&mut self, took: Duration, troubles: Vec<String>, succeeded: bool) {
+    fn record_call(&mut self, duration: Duration, outcome: CallOutcome) {
+        let CallOutcome { troubles, succeeded } = outcome;
         if succeeded {
-            let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+            let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
             self.latency.saturating_record(micros);
         } else {
             self.failed = self.failed.saturating_add(1);
         }
 
-        let repeated = troubles.len().saturating_sub(usize::from(!succeeded));
-        self.repeated = self.repeated.saturating_add(u64::try_from(repeated).unwrap_or(u64::MAX));
+        // Every failed attempt was followed by a retry, except the last attempt of a device that
+        // gave up.
+        let retries = troubles.len().saturating_sub(usize::from(!succeeded));
+        self.repeated = self.repeated.saturating_add(u64::try_from(retries).unwrap_or(u64::MAX));
         for trouble in troubles {
             let count = self.troubles.entry(trouble).or_default();
             *count = count.saturating_add(1);
@@ -341,11 +365,11 @@ impl PhaseCounters {
 }
 
 impl PhaseResult {
-    fn new(name: &'static str, tally: &PhaseCounters, took: Duration, cpu: UsageDelta) -> Self {
+    fn new(name: &'static str, tally: &PhaseCounters, duration: Duration, cpu: UsageDelta) -> Self {
         let devices = tally.latency.len();
         #[allow(clippy::cast_precision_loss, reason = "a count of devices is far below 2^52")]
         let count = devices as f64;
-        let seconds = took.as_secs_f64().max(0.001);
+        let seconds = duration.as_secs_f64().max(0.001);
 
         Self {
             name,
@@ -362,7 +386,7 @@ impl PhaseResult {
 
     fn row(&self) -> [String; 9] {
         let latency = &self.latency_ms;
-        let ms = |ms: f64| format!("{ms:.1} ms");
+        let format_millis = |millis: f64| format!("{millis:.1} ms");
         let servers = self.cpu.servers.iter().fold(0.0, |sum, server| sum + server.cpu_seconds);
 
         [
@@ -371,9 +395,9 @@ impl PhaseResult {
             self.failed.to_string(),
             self.repeated.to_string(),
             format!("{:.0}", self.devices_per_second),
-            ms(latency.p50),
-            ms(latency.p99),
-            ms(latency.max),
+            format_millis(latency.p50),
+            format_millis(latency.p99),
+            format_millis(latency.max),
             format!("{servers:.1} s"),
         ]
     }

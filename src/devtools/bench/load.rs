@@ -71,7 +71,8 @@ pub(super) struct Measurements {
     pub(super) gaps: Vec<ReportedGap>,
 }
 
-/// Creates an empty histogram for latencies in microseconds. Its bounds are valid constants.
+/// Creates an empty histogram for latencies in microseconds. This does not fail in practice,
+/// because the bounds are valid constants.
 pub(super) fn histogram() -> Result<Histogram<u64>, hdrhistogram::CreationError> {
     Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 3)
 }
@@ -85,13 +86,12 @@ pub(super) async fn run<W: Worker>(
 ) -> Result<Measurements, hdrhistogram::CreationError> {
     let mut stats = Vec::new();
     for _ in 0..lanes.max(1) {
-        let errors = BTreeMap::new();
-        let samples = BTreeMap::new();
-        stats.push(Arc::new(Mutex::new(ConnectionStats {
+        let lane = ConnectionStats {
             latency: histogram()?,
-            errors,
-            samples,
-        })));
+            errors: BTreeMap::new(),
+            samples: BTreeMap::new(),
+        };
+        stats.push(Arc::new(Mutex::new(lane)));
     }
 
     let started = Instant::now();
@@ -101,18 +101,18 @@ pub(super) async fn run<W: Worker>(
     for (worker, lane) in workers.into_iter().zip(stats.iter().cycle()) {
         let lane = Arc::clone(lane);
         let gaps = Arc::clone(&gaps);
-        tasks.push(tokio::spawn(client(worker, lane, gaps, started, end)));
+        tasks.push(tokio::spawn(run_client(worker, lane, gaps, started, end)));
     }
 
     for task in tasks {
-        // The panic hook has already reported a task that panicked. Its measurements up to then
-        // still count.
+        // If a task panicked, the panic hook has already reported it. The error is ignored, so that
+        // the task's earlier measurements still count.
         match task.await {
             Ok(()) | Err(_) => {}
         }
     }
 
-    let mut measured = Measurements {
+    let mut measurements = Measurements {
         latency: histogram()?,
         errors: BTreeMap::new(),
         samples: BTreeMap::new(),
@@ -123,28 +123,32 @@ pub(super) async fn run<W: Worker>(
     for lane in &stats {
         let lane = lane.lock();
         // The histograms have equal bounds, so adding them cannot fail.
-        measured.latency += &lane.latency;
+        measurements.latency += &lane.latency;
         for (kind, count) in &lane.errors {
-            let sum = measured.errors.entry(kind).or_default();
+            let sum = measurements.errors.entry(kind).or_default();
             *sum = sum.saturating_add(*count);
         }
-        measured.samples.extend(lane.samples.iter().map(|(kind, sample)| (*kind, sample.clone())));
+        measurements
+            .samples
+            .extend(lane.samples.iter().map(|(kind, sample)| (*kind, sample.clone())));
     }
 
     let mut gaps = gaps.lock();
     if let Some(last) = gaps.last {
-        measured.elapsed = measured
-            .elapsed
-            .min(last.saturating_duration_since(started).max(Duration::from_millis(1)));
+        let until_last_response =
+            last.saturating_duration_since(started).max(Duration::from_millis(1));
+        measurements.elapsed = measurements.elapsed.min(until_last_response);
     }
-    gaps.record(end.min(Instant::now()), started);
-    measured.longest_gap = gaps.longest;
-    measured.gaps = std::mem::take(&mut gaps.over_floor);
 
-    Ok(measured)
+    // The time from the last success to the end of the run is a gap too.
+    gaps.end_gap(end.min(Instant::now()), started);
+    measurements.longest_gap = gaps.longest;
+    measurements.gaps = std::mem::take(&mut gaps.over_floor);
+
+    Ok(measurements)
 }
 
-async fn client<W: Worker>(
+async fn run_client<W: Worker>(
     mut worker: W,
     lane: Arc<Mutex<ConnectionStats>>,
     gaps: Arc<Mutex<Gaps>>,
@@ -153,19 +157,19 @@ async fn client<W: Worker>(
 ) {
     let mut consecutive_errors = 0_u32;
     loop {
-        let begun = Instant::now();
-        if begun >= end {
+        let request_start = Instant::now();
+        if request_start >= end {
             return;
         }
 
         let step = worker.step().await;
         let now = Instant::now();
-        let (error, finished) = match step {
+        let (error, is_finished) = match step {
             Step::Done => {
-                let micros = now.saturating_duration_since(begun).as_micros();
-                let micros = u64::try_from(micros).unwrap_or(MAX_LATENCY_MICROS);
+                let latency = now.saturating_duration_since(request_start);
+                let micros = u64::try_from(latency.as_micros()).unwrap_or(MAX_LATENCY_MICROS);
                 lane.lock().latency.saturating_record(micros);
-                gaps.lock().record(now, started);
+                gaps.lock().end_gap(now, started);
                 consecutive_errors = 0;
                 continue;
             }
@@ -176,15 +180,15 @@ async fn client<W: Worker>(
             Step::Finished(error) => (error, true),
         };
 
-        lane.lock().record(&error);
-        if finished {
+        lane.lock().record_error(&error);
+        if is_finished {
             return;
         }
     }
 }
 
 impl ConnectionStats {
-    fn record(&mut self, error: &ClientError) {
+    fn record_error(&mut self, error: &ClientError) {
         let kind: ErrorKind = error.kind();
         let count = self.errors.entry(kind.as_str()).or_default();
         *count = count.saturating_add(1);
@@ -193,7 +197,8 @@ impl ConnectionStats {
 }
 
 impl Gaps {
-    fn record(&mut self, now: Instant, started: Instant) {
+    /// Records the gap from the last success until `now`, and starts the next gap.
+    fn end_gap(&mut self, now: Instant, started: Instant) {
         if let Some(last) = self.last {
             let gap = now.saturating_duration_since(last);
             self.longest = self.longest.max(gap);
@@ -203,6 +208,7 @@ impl Gaps {
             }
         }
 
+        // Clients read the clock before they take the lock, so `now` can be earlier than `last`.
         self.last = self.last.max(Some(now));
     }
 }
@@ -236,8 +242,8 @@ mod tests {
         let started = Instant::now();
         let mut gaps = Gaps { last: Some(started), ..Gaps::default() };
 
-        gaps.record(started + Duration::from_millis(300), started);
-        gaps.record(started + Duration::from_millis(310), started);
+        gaps.end_gap(started + Duration::from_millis(300), started);
+        gaps.end_gap(started + Duration::from_millis(310), started);
 
         assert_eq!(gaps.longest, Duration::from_millis(300));
         let expected = ReportedGap { offset: Duration::ZERO, length: Duration::from_millis(300) };

@@ -62,10 +62,12 @@ pub(super) struct Pool {
 impl Pool {
     /// Returns the next prepared escrow, or encrypts a new one if none is left.
     pub(super) fn next(&mut self) -> Result<EncodedEscrow, ClientError> {
-        match self.ready.next() {
-            Some(escrow) => Ok(escrow),
-            None => Ok(EncodedEscrow::new(&self.more.seal()?.1)),
+        if let Some(escrow) = self.ready.next() {
+            return Ok(escrow);
         }
+
+        let (_, sealed) = self.more.seal()?;
+        Ok(EncodedEscrow::new(&sealed))
     }
 
     /// Returns the escrow key that all keys are encrypted to.
@@ -81,6 +83,7 @@ pub(super) async fn fill(
     devices: &[DeviceId],
     total: u64,
 ) -> Result<Vec<Pool>, CliError> {
+    // The conversion cannot fail, because a `usize` has at most 64 bits.
     let clients = u64::try_from(devices.len().max(1)).unwrap_or(1);
     let per_client = total.min(MAX_PREPARED_ESCROWS).div_ceil(clients);
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZeroUsize::get);
@@ -92,8 +95,10 @@ pub(super) async fn fill(
         let key = key.clone();
         let devices = Arc::clone(&shared);
         tasks.push(tokio::task::spawn_blocking(move || {
-            let thread_devices = devices.iter().skip(start).take(chunk);
-            thread_devices
+            devices
+                .iter()
+                .skip(start)
+                .take(chunk)
                 .map(|device| fill_one(&key, *device, per_client))
                 .collect::<Result<Vec<_>, CliError>>()
         }));
@@ -101,8 +106,9 @@ pub(super) async fn fill(
 
     let mut pools = Vec::with_capacity(devices.len());
     for task in tasks {
-        let filled = task.await.map_err(|error| CliError::failed(format!("sealing: {error}")))?;
-        pools.extend(filled?);
+        let thread_pools =
+            task.await.map_err(|error| CliError::failed(format!("sealing: {error}")))??;
+        pools.extend(thread_pools);
     }
 
     Ok(pools)
@@ -112,7 +118,8 @@ fn fill_one(key: &EscrowKey, device: DeviceId, count: u64) -> Result<Pool, CliEr
     let mut more = VolumeKeys::new(key.clone(), device)?;
     let mut ready = Vec::with_capacity(usize::try_from(count).unwrap_or(0));
     for _ in 0..count {
-        ready.push(EncodedEscrow::new(&more.seal()?.1));
+        let (_, sealed) = more.seal()?;
+        ready.push(EncodedEscrow::new(&sealed));
     }
     Ok(Pool { ready: ready.into_iter(), more })
 }

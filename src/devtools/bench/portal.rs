@@ -26,9 +26,9 @@ use tokio::task::JoinSet;
 use super::load::{Step, Worker};
 use super::report::Report;
 use super::setup::{Identities, Target};
-use super::usage::UsageSample;
-use super::work::{keys, pick};
-use super::{BenchArgs, directory, load};
+use super::usage::{ServerProcess, UsageSample};
+use super::work::{pick, prepare_keys};
+use super::{BenchArgs, WorkingDirectory, load};
 use crate::dev::DevPortal;
 use crate::local_cluster::{LocalCluster, LocalOptions};
 
@@ -49,8 +49,8 @@ pub(super) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
         return Err(CliError::usage(problem));
     }
 
-    let (dir, _temporary) = directory(args)?;
-    let mut options = LocalOptions::of_this_program(&dir)?;
+    let dir = WorkingDirectory::new(args)?;
+    let mut options = LocalOptions::of_this_program(&dir.path)?;
     let portal = DevPortal::new(&options.dir)?;
     options.extra.extend(portal.tables());
     let mut cluster = LocalCluster::prepare(options)?;
@@ -58,13 +58,13 @@ pub(super) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
     let addresses = cluster.open_ports("portal_listen")?;
 
     context.printer.progress("starting three servers");
-    let measured = measure(context, args, &portal, &addresses, &mut cluster).await;
-    let stopped = cluster.stop().await;
+    let measurement = measure(context, args, &portal, &addresses, &mut cluster).await;
+    let shutdown = cluster.stop().await;
 
-    let report = measured?;
+    let report = measurement?;
     context.printer.print(&report)?;
-    stopped?;
-    report.verdict()
+    shutdown?;
+    report.check_any_succeeded()
 }
 
 async fn measure(
@@ -79,16 +79,16 @@ async fn measure(
     cluster.start().await?;
     DevPortal::grant_groups(cluster).await?;
 
-    let pids: Vec<_> =
-        cluster.nodes().iter().filter_map(|node| Some((node.id(), node.pid()?))).collect();
+    let processes = ServerProcess::all(cluster);
     let target = Target::local(cluster, args);
     let identities = target.identities().await?;
     let auditor = lift_quotas(&identities).await?;
-    let keys: Arc<[ProtectorId]> = keys(context.printer, args, &identities).await?.into();
+    let keys: Arc<[ProtectorId]> = prepare_keys(context.printer, args, &identities).await?.into();
 
     let ca_error = |error: TlsError| CliError::failed(format!("the portal's CA: {error}"));
-    let roots = read_pem_certificates(&portal.ca_file()).map_err(TlsError::from);
-    let tls = roots.and_then(|roots| provider_config(&roots)).map_err(ca_error)?;
+    let roots =
+        read_pem_certificates(&portal.ca_file()).map_err(TlsError::from).map_err(ca_error)?;
+    let tls = provider_config(&roots).map_err(ca_error)?;
     let new_fetcher = || Fetcher::with_tls(&tls, BROWSER_OPTIONS).map_err(ca_error);
     let provider = new_fetcher()?;
 
@@ -106,23 +106,23 @@ async fn measure(
     context.printer.progress(format!("{count} people are logged in; {} s", args.seconds));
 
     let leadership_before = identities.leadership().await;
-    let before = UsageSample::of(&pids);
-    let measured = load::run(people, 1, Duration::from_secs(args.seconds)).await;
-    let measured =
-        measured.map_err(|error| CliError::failed(format!("creating a histogram: {error}")))?;
-    let usage = UsageSample::of(&pids).since(&before);
+    let before = UsageSample::of(&processes);
+    let measurements = load::run(people, 1, Duration::from_secs(args.seconds))
+        .await
+        .map_err(|error| CliError::failed(format!("creating a histogram: {error}")))?;
+    let usage = UsageSample::of(&processes).since(&before);
     let leadership = [leadership_before, identities.leadership().await];
     cluster.check_running()?;
 
-    let shown = std::mem::take(&mut *records.lock());
-    check_records(&auditor, &shown).await?;
-    let per_second = shown.len() / usize::try_from(args.seconds).unwrap_or(usize::MAX).max(1);
+    let disclosures = std::mem::take(&mut *records.lock());
+    check_records(&auditor, &disclosures).await?;
+    let per_second = disclosures.len() / usize::try_from(args.seconds).unwrap_or(usize::MAX).max(1);
     context.printer.progress(format!(
         "{} keys were shown, {per_second} a second, and each has its audit record",
-        shown.len()
+        disclosures.len()
     ));
 
-    Ok(Report::new(args, &measured, usage, leadership))
+    Ok(Report::new(args, &measurements, usage, leadership))
 }
 
 /// Lifts the quotas with a mass recovery. Returns a client with the auditor role.
@@ -135,10 +135,10 @@ async fn lift_quotas(identities: &Identities<'_>) -> Result<Client, CliError> {
 }
 
 /// Checks that the audit log has a successful disclosure at each of these sequence numbers.
-async fn check_records(auditor: &Client, shown: &BTreeSet<u64>) -> Result<(), CliError> {
+async fn check_records(auditor: &Client, sequences: &BTreeSet<u64>) -> Result<(), CliError> {
     let filter = AuditFilter { action: "disclose".to_owned(), ..AuditFilter::default() };
     let mut listing = auditor.audit_records(&filter);
-    let mut missing = shown.clone();
+    let mut missing = sequences.clone();
     while let Some(records) = listing.next().await? {
         for record in records.iter().filter(|record| record.outcome == "ok") {
             missing.remove(&record.sequence);
@@ -160,18 +160,27 @@ struct HelpDesk {
     keys: Arc<[ProtectorId]>,
     /// Sequence numbers of the audit records named on the disclosure pages.
     records: Arc<Mutex<BTreeSet<u64>>>,
-    /// The key found by the last search, and the encoded form that requests its disclosure; `None`
-    /// if the next step is a search.
-    search_result: Option<(ProtectorId, String)>,
+    /// The result of the last search; `None` if the next step is a search.
+    search_result: Option<SearchResult>,
+}
+
+/// A key that a search has found.
+struct SearchResult {
+    id: ProtectorId,
+    /// The encoded form that requests the key's disclosure.
+    form: String,
 }
 
 impl Worker for HelpDesk {
     async fn step(&mut self) -> Step {
         let result = match self.search_result.take() {
-            Some((id, form)) => self.disclose(id, form).await,
+            Some(SearchResult { id, form }) => self.disclose(id, form).await,
             None => self.find().await,
         };
-        result.map_or_else(Step::Failed, |()| Step::Done)
+        match result {
+            Ok(()) => Step::Done,
+            Err(error) => Step::Failed(error),
+        }
     }
 }
 
@@ -180,22 +189,22 @@ impl HelpDesk {
         let id = pick(&self.keys);
         let page = self.browser.get(&format!("/?q={}", id.prefix())).await?;
         let form = Serializer::new(String::new())
-            .append_pair("token", page.between("name=\"token\" value=\"", "\"")?)
-            .append_pair("request_id", page.between("name=\"request_id\" value=\"", "\"")?)
+            .append_pair("token", page.text_between("name=\"token\" value=\"", "\"")?)
+            .append_pair("request_id", page.text_between("name=\"request_id\" value=\"", "\"")?)
             .append_pair("reason", "LOST_PIN")
             .append_pair("user", "CORP\\alice")
             .finish();
 
-        self.search_result = Some((id, form));
+        self.search_result = Some(SearchResult { id, form });
         Ok(())
     }
 
     async fn disclose(&mut self, id: ProtectorId, form: String) -> Result<(), ClientError> {
         let page = self.browser.post(&format!("/keys/{id}/disclose"), form).await?;
-        let sequence = page.between("Audit record ", ".")?;
-        let number = sequence.parse();
-        let number =
-            number.map_err(|_| ClientError::BadResponse(format!("audit record {sequence}")))?;
+        let sequence = page.text_between("Audit record ", ".")?;
+        let number = sequence
+            .parse()
+            .map_err(|_| ClientError::BadResponse(format!("audit record {sequence}")))?;
 
         self.records.lock().insert(number);
         Ok(())
@@ -219,16 +228,20 @@ struct Page {
 
 impl Page {
     /// Returns the page's text between the first `before` and the following `after`.
-    fn between(&self, before: &str, after: &str) -> Result<&str, ClientError> {
-        let rest = self.text.split_once(before).map(|(_, rest)| rest);
-        let text = rest.and_then(|rest| rest.split_once(after)).map(|(text, _)| text);
-        text.ok_or_else(|| ClientError::BadResponse(format!("the page has no {before:?}")))
+    fn text_between(&self, before: &str, after: &str) -> Result<&str, ClientError> {
+        self.text
+            .split_once(before)
+            .and_then(|(_, rest)| rest.split_once(after))
+            .map(|(text, _)| text)
+            .ok_or_else(|| ClientError::BadResponse(format!("the page has no {before:?}")))
     }
 
     /// Returns the redirect target from the response's `Location` header.
     fn location(&self) -> Result<Uri, ClientError> {
-        let to = self.headers.get(LOCATION).and_then(|to| to.to_str().ok()?.parse().ok());
-        to.ok_or_else(|| ClientError::BadResponse("the page leads nowhere".to_owned()))
+        self.headers
+            .get(LOCATION)
+            .and_then(|to| to.to_str().ok()?.parse().ok())
+            .ok_or_else(|| ClientError::BadResponse("the page leads nowhere".to_owned()))
     }
 }
 
@@ -244,7 +257,8 @@ impl Browser {
         let host = provider.authority().map(ToString::to_string).unwrap_or_default();
         let mut provider_browser = Self::new(provider_fetcher.clone(), &host, &host);
         let callback = provider_browser.get(&format!("{provider}&who={who}")).await?.location()?;
-        self.get(&callback.to_string()).await.map(drop)
+        self.get(&callback.to_string()).await?;
+        Ok(())
     }
 
     async fn get(&mut self, url: &str) -> Result<Page, ClientError> {
@@ -266,18 +280,26 @@ impl Browser {
             self.cookies.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let request = request.header(HOST, &self.host).header(COOKIE, cookies.join("; "));
 
-        // The portal's certificate is for `localhost`, and each server has its own port.
-        let port = self.address.rsplit(':').next().unwrap_or_default();
-        let path = request.uri_ref().and_then(Uri::path_and_query);
-        let path = path.ok_or_else(|| bad_response("the request has no valid path".to_owned()))?;
+        // Connect to `localhost`, because the portal's certificate is issued for that name. The
+        // port alone selects the server.
+        let port = self.address.rsplit_once(':').map_or(&*self.address, |(_, port)| port);
+        let path = request
+            .uri_ref()
+            .and_then(Uri::path_and_query)
+            .ok_or_else(|| bad_response("the request has no valid path".to_owned()))?;
         let url = format!("https://localhost:{port}{path}");
-        let response = self.fetcher.send(&url, request, form.into(), MAX_PAGE_BYTES).await;
-        let response = response.map_err(|error| unreachable(&self.address, &error))?;
+        let response = self
+            .fetcher
+            .send(&url, request, form.into(), MAX_PAGE_BYTES)
+            .await
+            .map_err(|error| unreachable_error(&self.address, &error))?;
 
         let (parts, body) = response.into_parts();
         for cookie in parts.headers.get_all(SET_COOKIE) {
-            let pair = cookie.to_str().ok().and_then(|cookie| cookie.split(';').next());
-            if let Some((name, value)) = pair.and_then(|pair| pair.split_once('=')) {
+            if let Ok(cookie) = cookie.to_str()
+                && let Some(pair) = cookie.split(';').next()
+                && let Some((name, value)) = pair.split_once('=')
+            {
                 self.cookies.insert(name.to_owned(), value.to_owned());
             }
         }
@@ -287,12 +309,12 @@ impl Browser {
             return Ok(page);
         }
 
-        let alert = page.between("role=\"alert\">", "<").unwrap_or_default();
+        let alert = page.text_between("role=\"alert\">", "<").unwrap_or_default();
         Err(bad_response(format!("{}: {alert}", parts.status)))
     }
 }
 
-fn unreachable(address: &str, error: &dyn std::error::Error) -> ClientError {
+fn unreachable_error(address: &str, error: &dyn std::error::Error) -> ClientError {
     ClientError::Unreachable {
         waited: Duration::ZERO,
         attempts: 1,

@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
 use serde::Serialize;
 
-use super::load::Measurements;
+use super::load::{Measurements, ReportedGap};
 use super::setup::Leadership;
 use super::usage::UsageDelta;
 use super::{BenchArgs, Workload};
@@ -65,15 +65,21 @@ struct CpuPerOperation {
 
 impl Latency {
     pub(super) fn of(histogram: &Histogram<u64>) -> Self {
-        let ms = |micros: u64| Duration::from_micros(micros).as_secs_f64() * 1000.0;
+        let millis_from_micros = |micros: u64| Duration::from_micros(micros).as_secs_f64() * 1000.0;
         Self {
             mean: histogram.mean() / 1000.0,
-            p50: ms(histogram.value_at_quantile(0.5)),
-            p90: ms(histogram.value_at_quantile(0.9)),
-            p99: ms(histogram.value_at_quantile(0.99)),
-            p999: ms(histogram.value_at_quantile(0.999)),
-            max: ms(histogram.max()),
+            p50: millis_from_micros(histogram.value_at_quantile(0.5)),
+            p90: millis_from_micros(histogram.value_at_quantile(0.9)),
+            p99: millis_from_micros(histogram.value_at_quantile(0.99)),
+            p999: millis_from_micros(histogram.value_at_quantile(0.999)),
+            max: millis_from_micros(histogram.max()),
         }
+    }
+}
+
+impl Gap {
+    fn of(gap: &ReportedGap) -> Self {
+        Self { at_ms: millis(gap.offset), ms: millis(gap.length) }
     }
 }
 
@@ -85,30 +91,31 @@ impl Report {
     /// Builds the report. `leadership` holds the leader before and after the measurement.
     pub(super) fn new(
         args: &BenchArgs,
-        measured: &Measurements,
+        measurements: &Measurements,
         cpu: UsageDelta,
         leadership: [Option<Leadership>; 2],
     ) -> Self {
         let [leadership_before, leadership_after] = leadership;
-        let operations = measured.latency.len();
+        let operations = measurements.latency.len();
         #[allow(clippy::cast_precision_loss, reason = "a count of operations is far below 2^52")]
         let count = operations.max(1) as f64;
-        let seconds = measured.elapsed.as_secs_f64().max(0.001);
+        let seconds = measurements.elapsed.as_secs_f64().max(0.001);
 
-        let servers = cpu
+        let server_seconds = cpu
             .servers
             .iter()
             .map(|server| server.cpu_seconds)
             .reduce(|sum, seconds| sum + seconds);
         let cpu_micros_per_operation = CpuPerOperation {
-            servers: servers.map(|seconds| seconds * 1e6 / count),
+            servers: server_seconds.map(|seconds| seconds * 1e6 / count),
             client: cpu.client.cpu_seconds * 1e6 / count,
         };
 
-        let gaps = measured
-            .gaps
-            .iter()
-            .map(|gap| Gap { at_ms: millis(gap.offset), ms: millis(gap.length) });
+        let mut gaps = None;
+        if args.workload == Workload::Gap {
+            gaps = Some(measurements.gaps.iter().map(Gap::of).collect());
+        }
+
         Self {
             workload: args.workload.as_str(),
             clients: args.clients,
@@ -116,11 +123,11 @@ impl Report {
             seconds,
             operations,
             operations_per_second: if operations == 0 { 0.0 } else { count / seconds },
-            latency_ms: Latency::of(&measured.latency),
-            errors: measured.errors.clone(),
-            error_samples: measured.samples.clone(),
-            longest_gap_ms: millis(measured.longest_gap),
-            gaps: (args.workload == Workload::Gap).then(|| gaps.collect()),
+            latency_ms: Latency::of(&measurements.latency),
+            errors: measurements.errors.clone(),
+            error_samples: measurements.samples.clone(),
+            longest_gap_ms: millis(measurements.longest_gap),
+            gaps,
             leadership_before,
             leadership_after,
             cpu,
@@ -130,7 +137,7 @@ impl Report {
 
     /// Returns success if at least one benchmark call succeeded, and otherwise an error. Some calls
     /// may fail, for example while a leader is killed.
-    pub(super) fn verdict(&self) -> CommandResult {
+    pub(super) fn check_any_succeeded(&self) -> CommandResult {
         if self.operations > 0 {
             return Ok(Exit::Ok);
         }
@@ -154,14 +161,25 @@ impl Report {
             return "the leader is unknown".to_owned();
         };
 
-        let name = |leadership: Leadership| match leadership {
-            Leadership { leader_id: 0, term } => format!("no leader in term {term}"),
-            Leadership { leader_id, term } => format!("node {leader_id} in term {term}"),
-        };
         if before == after {
-            return format!("leader throughout the run: {}", name(before));
+            return format!("leader throughout the run: {}", describe_leader(before));
         }
-        format!("ELECTION under load: {} led before, {} after", name(before), name(after))
+        format!(
+            "ELECTION under load: {} led before, {} after",
+            describe_leader(before),
+            describe_leader(after)
+        )
+    }
+}
+
+/// The value of [`Leadership::leader_id`] if the cluster has no leader.
+const NO_LEADER: u64 = 0;
+
+/// Names the leader and its term.
+fn describe_leader(leadership: Leadership) -> String {
+    match leadership {
+        Leadership { leader_id: NO_LEADER, term } => format!("no leader in term {term}"),
+        Leadership { leader_id, term } => format!("node {leader_id} in term {term}"),
     }
 }
 

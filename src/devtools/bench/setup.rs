@@ -53,8 +53,14 @@ pub(super) struct AgentClient {
 /// affect open clients.
 pub(super) struct Identities<'a> {
     target: &'a Target,
-    issuer: Option<(Pki, TempDir)>,
+    issuer: Option<Issuer>,
     endpoints: Vec<Address>,
+}
+
+/// A PKI, and the directory for the certificates that it issues.
+struct Issuer {
+    pki: Pki,
+    dir: TempDir,
 }
 
 impl Target {
@@ -73,22 +79,20 @@ impl Target {
         };
         let identity = match (&connection.cert, &connection.key) {
             (Some(cert), Some(key)) => Some(IdentityFiles { cert: cert.clone(), key: key.clone() }),
-            _ if args.pki.is_none() => {
-                return Err(CliError::usage("give --cert and --key, or --pki, or --local"));
-            }
             _ => None,
         };
+        if identity.is_none() && args.pki.is_none() {
+            return Err(CliError::usage("give --cert and --key, or --pki, or --local"));
+        }
 
+        let endpoints = Address::parse_list(addr)?;
         let cas = [CaKind::Agent, CaKind::Operator];
-        let open = |dir: &PathBuf| Pki::open(dir)?.unlock(&cas, &mut args.passphrase.unlocker());
-        Ok(Self {
-            endpoints: Address::parse_list(addr)?,
-            ca,
-            pki: args.pki.as_ref().map(open).transpose()?,
-            admin: args.admin.clone(),
-            identity,
-            spread: args.spread,
-        })
+        let pki = match &args.pki {
+            Some(dir) => Some(Pki::open(dir)?.unlock(&cas, &mut args.passphrase.unlocker())?),
+            None => None,
+        };
+
+        Ok(Self { endpoints, ca, pki, admin: args.admin.clone(), identity, spread: args.spread })
     }
 
     /// Returns the benchmark target for a local cluster that the benchmark started.
@@ -107,14 +111,14 @@ impl Target {
     /// `--spread leader`.
     pub(super) async fn identities(&self) -> Result<Identities<'_>, CliError> {
         let issuer = match &self.pki {
-            Some(pki) => Some((pki.clone(), temporary_dir()?)),
+            Some(pki) => Some(Issuer { pki: pki.clone(), dir: temporary_dir()? }),
             None => None,
         };
 
         let endpoints = self.endpoints.clone();
         let mut identities = Identities { target: self, issuer, endpoints };
         if self.spread == Spread::Leader {
-            identities.leader_first().await?;
+            identities.put_leader_first().await?;
         }
         Ok(identities)
     }
@@ -126,6 +130,7 @@ impl Identities<'_> {
     fn open(&self, index: usize, files: IdentityFiles) -> Result<Client, CliError> {
         let mut endpoints = self.endpoints.clone();
         if self.target.spread == Spread::All && !endpoints.is_empty() {
+            // The fallback is unreachable, because `endpoints` is not empty.
             let first = index.checked_rem(endpoints.len()).unwrap_or(0);
             endpoints.rotate_left(first);
         }
@@ -144,14 +149,14 @@ impl Identities<'_> {
         Ok(Client::open(options)?)
     }
 
-    fn issue(&self, subject: &Subject) -> Result<Option<IdentityFiles>, CliError> {
-        let Some((pki, dir)) = &self.issuer else { return Ok(None) };
+    fn issue_certificate(&self, subject: &Subject) -> Result<Option<IdentityFiles>, CliError> {
+        let Some(Issuer { pki, dir }) = &self.issuer else { return Ok(None) };
         let IssuedPaths { certificate, private_key } =
             pki.issue(subject, 2, dir.path(), SystemClock.now())?;
         Ok(Some(IdentityFiles { cert: certificate, key: private_key }))
     }
 
-    fn given(&self) -> Result<IdentityFiles, CliError> {
+    fn given_identity(&self) -> Result<IdentityFiles, CliError> {
         self.target.identity.clone().ok_or_else(|| CliError::usage("give --cert and --key"))
     }
 
@@ -167,10 +172,10 @@ impl Identities<'_> {
         let mut agents = Vec::with_capacity(count);
         for index in 0..count {
             let device = DeviceId::new(uuid::Uuid::new_v4());
-            let agent = match self.issue(&Subject::Agent(device))? {
+            let agent = match self.issue_certificate(&Subject::Agent(device))? {
                 Some(files) => AgentClient { client: self.open(index, files)?, device },
                 None => {
-                    let files = self.given()?;
+                    let files = self.given_identity()?;
                     let device = device_of(&files)?;
                     AgentClient { client: self.open(index, files)?, device }
                 }
@@ -201,9 +206,9 @@ impl Identities<'_> {
                 }
             }
 
-            let files = match self.issue(&Subject::Operator(name))? {
+            let files = match self.issue_certificate(&Subject::Operator(name))? {
                 Some(files) => files,
-                None => self.given()?,
+                None => self.given_identity()?,
             };
             clients.push(self.open(index, files)?);
         }
@@ -212,19 +217,19 @@ impl Identities<'_> {
     }
 
     fn administrator(&self) -> Result<Client, CliError> {
-        let dir = self.issuer.as_ref().map(|(_, dir)| dir.path().to_owned());
-        let stem = format!("operator-{}", self.target.admin);
-        let issued = dir.map(|dir| IdentityFiles {
-            cert: dir.join(format!("{stem}.pem")),
-            key: dir.join(format!("{stem}.key")),
-        });
+        // Reuse the administrator's certificate if an earlier call has issued it.
+        if let Some(issuer) = &self.issuer {
+            let stem = format!("operator-{}", self.target.admin);
+            let cert = issuer.dir.path().join(format!("{stem}.pem"));
+            let key = issuer.dir.path().join(format!("{stem}.key"));
+            if cert.exists() {
+                return self.open(0, IdentityFiles { cert, key });
+            }
+        }
 
-        let files = match issued.filter(|files| files.cert.exists()) {
+        let files = match self.issue_certificate(&Subject::Operator(self.target.admin.clone()))? {
             Some(files) => files,
-            None => match self.issue(&Subject::Operator(self.target.admin.clone()))? {
-                Some(files) => files,
-                None => self.given()?,
-            },
+            None => self.given_identity()?,
         };
         self.open(0, files)
     }
@@ -233,24 +238,29 @@ impl Identities<'_> {
     /// not read the cluster status.
     pub(super) async fn leadership(&self) -> Option<Leadership> {
         let client = self.administrator().ok()?;
-        let status =
-            tokio::time::timeout(LEADER_QUERY_TIMEOUT, client.status(true)).await.ok()?.ok()?;
+        let status = tokio::time::timeout(LEADER_QUERY_TIMEOUT, client.status_of_all_members())
+            .await
+            .ok()?
+            .ok()?;
         let term = status.members.iter().map(|member| member.term).max()?;
         Some(Leadership { leader_id: status.leader_id, term })
     }
 
-    async fn leader_first(&mut self) -> Result<(), CliError> {
+    async fn put_leader_first(&mut self) -> Result<(), CliError> {
         if self.issuer.is_none() {
             return Err(CliError::usage("--spread leader needs --pki or --local"));
         }
 
-        let status = self.administrator()?.status(false).await?;
-        let leader = status.members.iter().filter_map(|member| member.node.as_ref());
-        let leader = leader.into_iter().find(|node| node.node_id == status.leader_id);
-        let address = leader.and_then(|node| node.client_address.parse::<Address>().ok());
+        let status = self.administrator()?.status().await?;
+        let leader = status
+            .members
+            .iter()
+            .filter_map(|member| member.node.as_ref())
+            .find(|node| node.node_id == status.leader_id);
 
-        if let Some(index) =
-            self.endpoints.iter().position(|endpoint| Some(endpoint) == address.as_ref())
+        if let Some(leader) = leader
+            && let Ok(address) = leader.client_address.parse::<Address>()
+            && let Some(index) = self.endpoints.iter().position(|endpoint| *endpoint == address)
         {
             self.endpoints.rotate_left(index);
         }

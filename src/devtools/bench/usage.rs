@@ -4,6 +4,28 @@ use std::path::Path;
 
 use serde::Serialize;
 
+use crate::local_cluster::LocalCluster;
+
+/// The value of [`ProcessUsage::node_id`] for the load generator, which is not a server.
+const NO_NODE: u64 = 0;
+
+/// A server that the benchmark has started.
+pub(super) struct ServerProcess {
+    node_id: u64,
+    pid: u32,
+}
+
+impl ServerProcess {
+    /// Returns the running server processes of a cluster.
+    pub(super) fn all(cluster: &LocalCluster) -> Vec<Self> {
+        cluster
+            .nodes()
+            .iter()
+            .filter_map(|node| Some(Self { node_id: node.id(), pid: node.pid()? }))
+            .collect()
+    }
+}
+
 /// A sample of the cumulative CPU time and current memory use of the benchmark's processes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct UsageSample {
@@ -33,23 +55,29 @@ pub(super) struct UsageDelta {
 }
 
 impl UsageSample {
-    /// Samples this process and the given servers, which are (node id, process id) pairs.
-    pub(super) fn of(pids: &[(u64, u32)]) -> Self {
-        let servers = pids.iter().map(|(node, pid)| read_usage(*node, *pid)).collect();
-        Self { servers, client: read_usage(0, std::process::id()) }
+    /// Samples this process and the given servers.
+    pub(super) fn of(processes: &[ServerProcess]) -> Self {
+        let servers =
+            processes.iter().map(|server| read_usage(server.node_id, server.pid)).collect();
+        Self { servers, client: read_usage(NO_NODE, std::process::id()) }
     }
 
     /// Returns the CPU time used since an earlier sample, together with this sample's memory use.
     pub(super) fn since(&self, earlier: &Self) -> UsageDelta {
-        let minus = |now: &ProcessUsage, before: &ProcessUsage| ProcessUsage {
-            cpu_seconds: (now.cpu_seconds - before.cpu_seconds).max(0.0),
-            ..*now
-        };
-        let servers = self.servers.iter().zip(&earlier.servers);
-        UsageDelta {
-            servers: servers.map(|(now, before)| minus(now, before)).collect(),
-            client: minus(&self.client, &earlier.client),
-        }
+        let servers = self
+            .servers
+            .iter()
+            .zip(&earlier.servers)
+            .map(|(now, before)| now.since(before))
+            .collect();
+        UsageDelta { servers, client: self.client.since(&earlier.client) }
+    }
+}
+
+impl ProcessUsage {
+    /// Returns this usage without the CPU time of an earlier one.
+    fn since(&self, earlier: &Self) -> Self {
+        Self { cpu_seconds: (self.cpu_seconds - earlier.cpu_seconds).max(0.0), ..*self }
     }
 }
 
@@ -58,14 +86,18 @@ impl UsageSample {
 fn read_usage(node_id: u64, pid: u32) -> ProcessUsage {
     let process = Path::new("/proc").join(pid.to_string());
 
-    // User and system time of all threads, including those that have exited, are fields 14 and 15
-    // of proc_pid_stat(5). Field 2 is the command name in parentheses, which can contain any
-    // character.
+    // User and system time of all threads, including exited threads, are fields 14 and 15 of
+    // proc_pid_stat(5). Field 2 is the command name in parentheses and can contain any character,
+    // so counting starts after the last `)`. The first field there is field 3, so 11 fields are
+    // skipped.
     let stat = std::fs::read_to_string(process.join("stat")).unwrap_or_default();
-    let fields =
-        stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace()).into_iter().flatten();
-    let ticks = fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok());
-    let ticks = ticks.fold(0, u64::saturating_add);
+    let (_, after_command) = stat.rsplit_once(')').unwrap_or_default();
+    let ticks = after_command
+        .split_whitespace()
+        .skip(11)
+        .take(2)
+        .filter_map(|field| field.parse::<u64>().ok())
+        .fold(0, u64::saturating_add);
     let millis = ticks.saturating_mul(1000) / rustix::param::clock_ticks_per_second().max(1);
 
     let status = std::fs::read_to_string(process.join("status")).unwrap_or_default();

@@ -31,15 +31,15 @@ pub(super) enum Work {
 impl Work {
     /// Runs the workload for `time`.
     pub(super) async fn run(self, time: Duration) -> Result<Measurements, CliError> {
-        let measured = match self {
+        let result = match self {
             Self::Escrow(workers, lanes) => run(workers, lanes, time).await,
             Self::Call(workers, lanes) => run(workers, lanes, time).await,
         };
-        measured.map_err(|error| CliError::failed(format!("creating a histogram: {error}")))
+        result.map_err(|error| CliError::failed(format!("creating a histogram: {error}")))
     }
 }
 
-fn size(count: u64) -> usize {
+fn to_usize(count: u64) -> usize {
     usize::try_from(count).unwrap_or(usize::MAX)
 }
 
@@ -49,33 +49,39 @@ pub(super) async fn prepare(
     args: &BenchArgs,
     identities: &Identities<'_>,
 ) -> Result<Work, CliError> {
-    let connections = size(args.connections);
+    let connections = to_usize(args.connections);
     match args.workload {
         Workload::Escrow | Workload::Gap => {
             let agents = identities.agents(connections)?;
-            escrow(printer, args, agents).await
+            prepare_escrows(printer, args, agents).await
         }
         Workload::Compliance => {
             let agents = identities.agents(connections)?;
-            let builders = agents.into_iter().map(|agent| {
-                let message = compliance(agent.device);
-                (agent.client, RequestBuilder::Compliance(Box::new(message)))
-            });
-            Ok(calls(args, builders.collect()))
+            let builders = agents
+                .into_iter()
+                .map(|agent| {
+                    let message = compliance_report(agent.device);
+                    (agent.client, RequestBuilder::Compliance(Box::new(message)))
+                })
+                .collect();
+            Ok(prepare_calls(args, builders))
         }
         Workload::Find | Workload::Disclose => {
-            let keys: Arc<[ProtectorId]> = keys(printer, args, identities).await?.into();
+            let keys: Arc<[ProtectorId]> = prepare_keys(printer, args, identities).await?.into();
             let roles = [Role::AdvancedHelpDesk];
             let operators = identities.operators(connections, &roles).await?;
-            let builders = operators.into_iter().map(|client| {
-                let keys = Arc::clone(&keys);
-                let builder = match args.workload {
-                    Workload::Disclose => RequestBuilder::Disclose(keys),
-                    _ => RequestBuilder::Find(keys),
-                };
-                (client, builder)
-            });
-            Ok(calls(args, builders.collect()))
+            let builders = operators
+                .into_iter()
+                .map(|client| {
+                    let keys = Arc::clone(&keys);
+                    let builder = match args.workload {
+                        Workload::Disclose => RequestBuilder::Disclose(keys),
+                        _ => RequestBuilder::Find(keys),
+                    };
+                    (client, builder)
+                })
+                .collect();
+            Ok(prepare_calls(args, builders))
         }
         Workload::Portal => Err(CliError::usage("people have connections of their own")),
         #[cfg(target_os = "linux")]
@@ -83,23 +89,24 @@ pub(super) async fn prepare(
         Workload::Read => {
             let device = device_to_read(printer, args, identities).await?;
             let operators = identities.operators(connections, &[Role::ReportReader]).await?;
-            let message = v1::GetDeviceRequest { device_id: device.to_string(), stale: false };
-            let message = Bytes::from(message.encode_to_vec());
-            let builders = operators.into_iter();
-            let builders =
-                builders.map(|client| (client, RequestBuilder::Read(message.clone(), device)));
-            Ok(calls(args, builders.collect()))
+            let request = v1::GetDeviceRequest { device_id: device.to_string(), stale: false };
+            let message = Bytes::from(request.encode_to_vec());
+            let builders = operators
+                .into_iter()
+                .map(|client| (client, RequestBuilder::Read(message.clone(), device)))
+                .collect();
+            Ok(prepare_calls(args, builders))
         }
     }
 }
 
-async fn escrow(
+async fn prepare_escrows(
     printer: Printer,
     args: &BenchArgs,
     agents: Vec<AgentClient>,
 ) -> Result<Work, CliError> {
     let max_clients = agents.len().saturating_mul(limits::MAX_DEVICE_VOLUMES);
-    if size(args.clients) > max_clients {
+    if to_usize(args.clients) > max_clients {
         let problem =
             format!("a device has at most 64 volumes: {max_clients} clients for these connections");
         return Err(CliError::usage(problem));
@@ -112,25 +119,29 @@ async fn escrow(
         agent.client.escrow_key().await?;
     }
 
-    let lanes: Vec<_> = agents.iter().cycle().take(size(args.clients)).collect();
+    let lanes: Vec<_> = agents.iter().cycle().take(to_usize(args.clients)).collect();
     let devices: Vec<_> = lanes.iter().map(|agent| agent.device).collect();
-    let begun = Instant::now();
-    let wanted = args.rate.saturating_mul(args.seconds);
-    let pools = fill(&key, &devices, wanted).await?;
-    printer.progress(format!("keys sealed in {:.1} s", begun.elapsed().as_secs_f64()));
+    let start_time = Instant::now();
+    let key_count = args.rate.saturating_mul(args.seconds);
+    let pools = fill(&key, &devices, key_count).await?;
+    printer.progress(format!("keys sealed in {:.1} s", start_time.elapsed().as_secs_f64()));
 
-    let workers = lanes.into_iter().zip(pools).map(|(agent, pool)| EscrowWorker {
-        client: agent.client.clone(),
-        pool,
-        retry: None,
-        count: 0,
-        verify_interval: args.verify.interval(),
-    });
-    Ok(Work::Escrow(workers.collect(), agents.len()))
+    let workers = lanes
+        .into_iter()
+        .zip(pools)
+        .map(|(agent, pool)| EscrowWorker {
+            client: agent.client.clone(),
+            pool,
+            retry: None,
+            count: 0,
+            verify_interval: args.verify.interval(),
+        })
+        .collect();
+    Ok(Work::Escrow(workers, agents.len()))
 }
 
 /// Returns the key ids to search for: those given with `--key-id`, or newly escrowed ones.
-pub(super) async fn keys(
+pub(super) async fn prepare_keys(
     printer: Printer,
     args: &BenchArgs,
     identities: &Identities<'_>,
@@ -142,24 +153,34 @@ pub(super) async fn keys(
         return Err(CliError::usage("give --key-id, or --pki, or --local"));
     }
 
-    let begun = Instant::now();
-    let wanted = size(args.keys);
-    let agents = identities.agents(wanted.div_ceil(limits::MAX_DEVICE_VOLUMES).min(16))?;
-    let volumes = agents.len().saturating_mul(limits::MAX_DEVICE_VOLUMES).min(wanted);
-    let per_volume = wanted.div_ceil(volumes.max(1));
-    let jobs = agents.iter().cycle().take(volumes).map(|agent| volume(agent.clone(), per_volume));
-    let escrowed: Vec<Vec<ProtectorId>> =
+    let start_time = Instant::now();
+    let key_count = to_usize(args.keys);
+
+    // The keys are spread over at most 16 devices. If their volumes are fewer than the keys, each
+    // volume gets several keys.
+    let agents = identities.agents(key_count.div_ceil(limits::MAX_DEVICE_VOLUMES).min(16))?;
+    let volumes = agents.len().saturating_mul(limits::MAX_DEVICE_VOLUMES).min(key_count);
+    let per_volume = key_count.div_ceil(volumes.max(1));
+    let jobs = agents
+        .iter()
+        .cycle()
+        .take(volumes)
+        .map(|agent| escrow_volume_keys(agent.clone(), per_volume));
+    let ids_by_volume: Vec<Vec<ProtectorId>> =
         stream::iter(jobs).buffer_unordered(SETUP_IN_FLIGHT).try_collect().await?;
 
-    let took = begun.elapsed().as_secs_f64();
-    let mut ids: Vec<_> = escrowed.into_iter().flatten().collect();
-    ids.truncate(wanted);
-    printer.progress(format!("{} keys escrowed in {took:.1} s", ids.len()));
+    let seconds = start_time.elapsed().as_secs_f64();
+    let mut ids: Vec<_> = ids_by_volume.into_iter().flatten().collect();
+    ids.truncate(key_count);
+    printer.progress(format!("{} keys escrowed in {seconds:.1} s", ids.len()));
     Ok(ids)
 }
 
 /// Escrows `count` consecutive keys for one new volume.
-async fn volume(agent: AgentClient, count: usize) -> Result<Vec<ProtectorId>, CliError> {
+async fn escrow_volume_keys(
+    agent: AgentClient,
+    count: usize,
+) -> Result<Vec<ProtectorId>, CliError> {
     let mut keys = VolumeKeys::new(agent.client.escrow_key().await?, agent.device)?;
     let mut ids = Vec::with_capacity(count);
     for _ in 0..count {
@@ -185,14 +206,33 @@ async fn device_to_read(
     let agents = identities.agents(1)?;
     let agent = agents.into_iter().next().ok_or_else(|| CliError::failed("no agent"))?;
     let device = agent.device;
-    volume(agent, 1).await?;
+    escrow_volume_keys(agent, 1).await?;
 
     printer.progress(format!("device {device} is there to be read"));
     Ok(device)
 }
 
-fn compliance(device: DeviceId) -> v1::ReportComplianceRequest {
-    let volume = |kind: v1::VolumeKind, mount: &str| v1::VolumeCompliance {
+fn compliance_report(device: DeviceId) -> v1::ReportComplianceRequest {
+    v1::ReportComplianceRequest {
+        request_id: String::new(),
+        device_id: device.to_string(),
+        host_name: "bench-host-0042".to_owned(),
+        operating_system: "Windows 11 Enterprise 24H2".to_owned(),
+        manufacturer: "Contoso".to_owned(),
+        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+        model: "Book 3".to_owned(),
+        users: vec![v1::User { domain: "CORP".to_owned(), name: "alice".to_owned() }],
+        volumes: vec![
+            encrypted_volume(v1::VolumeKind::OperatingSystem, "C:"),
+            encrypted_volume(v1::VolumeKind::FixedData, "D:"),
+        ],
+        ..Default::default()
+    }
+}
+
+/// Returns the report of a new volume that is encrypted and protected.
+fn encrypted_volume(kind: v1::VolumeKind, mount: &str) -> v1::VolumeCompliance {
+    v1::VolumeCompliance {
         volume_id: Uuid::new_v4().to_string(),
         volume_kind: kind.into(),
         mount_point: mount.to_owned(),
@@ -204,35 +244,23 @@ fn compliance(device: DeviceId) -> v1::ReportComplianceRequest {
             .map(Into::into)
             .to_vec(),
         ..Default::default()
-    };
-
-    v1::ReportComplianceRequest {
-        request_id: String::new(),
-        device_id: device.to_string(),
-        host_name: "bench-host-0042".to_owned(),
-        operating_system: "Windows 11 Enterprise 24H2".to_owned(),
-        manufacturer: "Contoso".to_owned(),
-        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-        model: "Book 3".to_owned(),
-        users: vec![v1::User { domain: "CORP".to_owned(), name: "alice".to_owned() }],
-        volumes: vec![
-            volume(v1::VolumeKind::OperatingSystem, "C:"),
-            volume(v1::VolumeKind::FixedData, "D:"),
-        ],
-        ..Default::default()
     }
 }
 
-fn calls(args: &BenchArgs, builders: Vec<(Client, RequestBuilder)>) -> Work {
+fn prepare_calls(args: &BenchArgs, builders: Vec<(Client, RequestBuilder)>) -> Work {
     let lanes = builders.len();
-    let workers =
-        builders.iter().cycle().take(size(args.clients)).map(|(client, builder)| CallWorker {
+    let workers = builders
+        .iter()
+        .cycle()
+        .take(to_usize(args.clients))
+        .map(|(client, builder)| CallWorker {
             client: client.clone(),
             builder: builder.clone(),
             count: 0,
             verify_interval: args.verify.interval(),
-        });
-    Work::Call(workers.collect(), lanes)
+        })
+        .collect();
+    Work::Call(workers, lanes)
 }
 
 /// A benchmark client that repeatedly escrows keys for one volume.
@@ -269,7 +297,8 @@ impl Worker for EscrowWorker {
                     self.retry = Some(escrow);
                     Step::Failed(error)
                 }
-                // Every later version of the volume would be rejected as well.
+                // The escrow was rejected for good. Key versions must be consecutive, so every
+                // later escrow for this volume would be rejected as well.
                 ErrorKind::NotFound
                 | ErrorKind::Denied
                 | ErrorKind::Conflict
@@ -305,13 +334,14 @@ impl Worker for CallWorker {
         self.count = self.count.wrapping_add(1);
         match self.client.exchange(method, message).await {
             Ok(answer) if self.count.is_multiple_of(self.verify_interval) => {
-                match self.builder.check(answer, protector) {
+                match self.builder.check_response(answer, protector) {
                     Ok(()) => Step::Done,
                     Err(error) => Step::Failed(error),
                 }
             }
             Ok(_) => Step::Done,
-            // An operator's quota is not replenished during the measurement.
+            // The operator has used up their quota, which is not replenished during the
+            // measurement, so this client stops.
             Err(error) if error.kind() == ErrorKind::Exhausted && method == Method::DiscloseKey => {
                 Step::Finished(error)
             }
@@ -375,26 +405,31 @@ impl RequestBuilder {
         }
     }
 
-    fn check(&self, answer: Bytes, protector: Option<ProtectorId>) -> Result<(), ClientError> {
-        let unreadable = |error: prost::DecodeError| ClientError::BadResponse(error.to_string());
+    fn check_response(
+        &self,
+        answer: Bytes,
+        protector: Option<ProtectorId>,
+    ) -> Result<(), ClientError> {
+        let decode_error = |error: prost::DecodeError| ClientError::BadResponse(error.to_string());
         let is_expected = match self {
             Self::Find(_) => {
-                let found = v1::FindKeysResponse::decode(answer).map_err(unreadable)?;
-                let wanted = protector.map(|id| id.to_string()).unwrap_or_default();
-                found.keys.iter().any(|key| key.protector_id == wanted)
+                let response = v1::FindKeysResponse::decode(answer).map_err(decode_error)?;
+                let key_id = protector.map(|id| id.to_string()).unwrap_or_default();
+                response.keys.iter().any(|key| key.protector_id == key_id)
             }
             Self::Disclose(_) => {
-                let disclosed = v1::DiscloseKeyResponse::decode(answer).map_err(unreadable)?;
+                let response = v1::DiscloseKeyResponse::decode(answer).map_err(decode_error)?;
                 let kind = ProtectorKind::BitLockerRecoveryPassword;
-                !disclosed.malformed && RecoveryKey::parse(kind, &disclosed.recovery_key).is_ok()
+                !response.malformed && RecoveryKey::parse(kind, &response.recovery_key).is_ok()
             }
             Self::Compliance(_) => {
-                let reported = v1::ReportComplianceResponse::decode(answer).map_err(unreadable)?;
-                reported.position.is_some()
+                let response =
+                    v1::ReportComplianceResponse::decode(answer).map_err(decode_error)?;
+                response.position.is_some()
             }
             Self::Read(_, device) => {
-                let read = v1::GetDeviceResponse::decode(answer).map_err(unreadable)?;
-                read.device.is_some_and(|record| record.device_id == device.to_string())
+                let response = v1::GetDeviceResponse::decode(answer).map_err(decode_error)?;
+                response.device.is_some_and(|record| record.device_id == device.to_string())
             }
         };
 

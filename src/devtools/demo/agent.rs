@@ -1,7 +1,6 @@
 //! `holdfast demo agent`: encrypts a disk, kills a server, and discloses the recovery key through
 //! the help desk.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -72,20 +71,24 @@ pub(super) async fn run_agent(story: &mut Narrator, dir: PathBuf) -> Result<(), 
 
 /// Checks the prerequisites of the agent demo: root privileges, cryptsetup and mkfs.ext4.
 fn check_machine() -> Result<(), CliError> {
-    let skipped = |problem: &str| {
+    let skip_demo = |problem: &str| {
         let line = format!("SKIPPED: {problem}; `holdfast demo` runs the server demo without it");
         Err(CliError::failed(line))
     };
 
     if !rustix::process::geteuid().is_root() {
-        return skipped("encrypting a disk needs root");
+        return skip_demo("encrypting a disk needs root");
     }
     if !Path::new(CRYPTSETUP).exists() {
-        return skipped("cryptsetup is missing (Debian package cryptsetup-bin)");
+        return skip_demo("cryptsetup is missing (Debian package cryptsetup-bin)");
     }
 
-    let mkfs = std::process::Command::new("mkfs.ext4").arg("-V").output();
-    if mkfs.is_err() { skipped("mkfs.ext4 is missing (Debian package e2fsprogs)") } else { Ok(()) }
+    let mkfs_version = std::process::Command::new("mkfs.ext4").arg("-V").output();
+    if mkfs_version.is_err() {
+        return skip_demo("mkfs.ext4 is missing (Debian package e2fsprogs)");
+    }
+
+    Ok(())
 }
 
 async fn set_up(story: &mut Narrator, dir: &Path) -> Result<LocalCluster, CliError> {
@@ -107,14 +110,14 @@ async fn enrol(
 ) -> Result<Laptop, CliError> {
     story.begin("A laptop enrols with a one-time token")?;
 
-    let failed = |error: std::io::Error| CliError::failed(error.to_string());
+    let io_error = |error: std::io::Error| CliError::failed(error.to_string());
     let token = EnrolmentToken::generate(&mut system_rng());
     let binding = TokenBinding::group("laptops".parse()?, 1)?;
     let ttl = Duration::from_secs(3600);
     cluster.administrator()?.create_group(&binding.group).await?;
     let issued = cluster.administrator()?.issue_token(NewToken { token, binding, ttl }).await?;
     let file = dir.join("setup.toml");
-    replace_private(&file, issued.setup.expose_text().as_bytes()).map_err(failed)?;
+    replace_private(&file, issued.setup.expose_text().as_bytes()).map_err(io_error)?;
 
     let help_desk = cluster.client(&cluster.operator(&"helen".parse::<OperatorName>()?)?)?;
     let laptop = Laptop { config: dir.join("agent.toml"), disk: dir.join("disk"), help_desk };
@@ -127,14 +130,14 @@ async fn enrol(
     config.insert("users".to_owned(), toml::Value::Array(vec!["CORP\\alice".into()]));
     // The demonstration must not touch the disks of the machine that it runs on.
     config.insert("manage_system_volumes".to_owned(), false.into());
-    // This lets the agent rotate keys without prompting. A machine whose disk is not encrypted
-    // should use a TPM2 instead.
+    // Sealing with the host's key lets the agent rotate keys without prompting. Outside the demo, a
+    // machine whose system disk is not encrypted should seal with a TPM2 instead.
     let mut keys = toml::Table::new();
     keys.insert("seal_with".to_owned(), "host".into());
     config.insert("keys".to_owned(), keys.into());
-    replace_private(&laptop.config, config.to_string().as_bytes()).map_err(failed)?;
+    replace_private(&laptop.config, config.to_string().as_bytes()).map_err(io_error)?;
 
-    laptop.agent(&["enrol", &file.display().to_string()], "").await?;
+    laptop.call_agent(&["enrol", &file.display().to_string()], "").await?;
     story.note(
         "the servers have assigned its id; its private key was generated on it and never leaves it",
     )?;
@@ -149,12 +152,15 @@ async fn protect(story: &mut Narrator, laptop: &Laptop) -> Result<Child, CliErro
 
     wait_for("the agent answers", STEP_TIMEOUT, || async {
         let socket = laptop.config.with_file_name("agent.sock");
-        tokio::net::UnixStream::connect(socket).await.map(drop).map_err(|error| error.to_string())
+        match tokio::net::UnixStream::connect(socket).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
     })
     .await?;
 
     let disk = laptop.disk.display().to_string();
-    let status = laptop.agent(&["protect", "--wait", &disk], PASSPHRASE).await?;
+    let status = laptop.call_agent(&["protect", "--wait", &disk], PASSPHRASE).await?;
     story.note(
         "a recovery key was generated, encrypted, and stored by a majority of the servers; \
          only its receipt let encryption begin",
@@ -171,7 +177,7 @@ async fn protect(story: &mut Narrator, laptop: &Laptop) -> Result<Child, CliErro
 
 async fn show_report(story: &mut Narrator, laptop: &Laptop) -> Result<(), CliError> {
     story.begin("The agent reports, and the compliance report has the laptop's drives")?;
-    laptop.agent(&["report"], "").await?;
+    laptop.call_agent(&["report"], "").await?;
 
     let report = Report::ComputerDrives.name().to_owned();
     let computer = HOST_NAME.to_owned();
@@ -190,9 +196,9 @@ async fn show_report(story: &mut Narrator, laptop: &Laptop) -> Result<(), CliErr
 
 async fn disclose(story: &mut Narrator, laptop: &Laptop) -> Result<String, CliError> {
     story.begin("The user has forgotten the passphrase, and calls the help desk")?;
-    let key = laptop.key().await?;
-    let found = laptop.help_desk.find_keys(KeyQuery::Prefix(key.prefix())).await?;
-    if found.keys.is_empty() {
+    let key = laptop.current_key_id().await?;
+    let response = laptop.help_desk.find_keys(KeyQuery::Prefix(key.prefix())).await?;
+    if response.keys.is_empty() {
         return Err(CliError::failed(format!("key {}... was not found", key.prefix())));
     }
 
@@ -205,14 +211,16 @@ async fn disclose(story: &mut Narrator, laptop: &Laptop) -> Result<String, CliEr
         with_package: false,
         approval: None,
     };
-    let disclosed = laptop.help_desk.disclose(&request).await?;
-    let text = disclosed.recovery_key.expose_secret().to_owned();
-    let shown = text.get(..8).unwrap_or_default();
+    let disclosure = laptop.help_desk.disclose(&request).await?;
+    let text = disclosure.recovery_key.expose_secret().to_owned();
+
+    // The text is never too short, because every recovery key has more than 8 ASCII characters.
+    let first_digits = text.get(..8).unwrap_or_default();
 
     story.note(format!(
-        "{} -> {shown}-... (audit record {})",
+        "{} -> {first_digits}-... (audit record {})",
         key.prefix(),
-        disclosed.audit.sequence
+        disclosure.audit.sequence
     ))?;
 
     if !laptop.unlocks(&text).await? {
@@ -225,28 +233,29 @@ async fn disclose(story: &mut Narrator, laptop: &Laptop) -> Result<String, CliEr
 
 async fn rotate(story: &mut Narrator, laptop: &Laptop, old: &str) -> Result<(), CliError> {
     story.begin("The user sets a new passphrase with that key, and the agent replaces the key")?;
-    let before = laptop.key().await?;
-    laptop.agent(&["report"], "").await?;
+    let old_id = laptop.current_key_id().await?;
+    laptop.call_agent(&["report"], "").await?;
 
     let mut command = laptop.command()?;
     command.arg("set-passphrase");
-    run(command, &format!("{old}\n{NEW_PASSPHRASE}\n{NEW_PASSPHRASE}\ny\n")).await?;
+    run_with_input(command, &format!("{old}\n{NEW_PASSPHRASE}\n{NEW_PASSPHRASE}\ny\n")).await?;
     if !laptop.unlocks(NEW_PASSPHRASE).await? || laptop.unlocks(PASSPHRASE).await? {
         return Err(CliError::failed("the new passphrase has not replaced the forgotten one"));
     }
     story.note("the new passphrase opens the disk, and the forgotten one is removed")?;
 
-    // The agent answers this request once the rotation is complete.
-    laptop.agent(&["report"], "").await?;
-    let after = laptop.key().await?;
-    story.note(format!("{} is replaced by {}", before.prefix(), after.prefix()))?;
-    if before == after || laptop.unlocks(old).await? {
+    // The agent answers this `report` request only after the rotation is complete, so the new key
+    // can be read right afterwards.
+    laptop.call_agent(&["report"], "").await?;
+    let new_id = laptop.current_key_id().await?;
+    story.note(format!("{} is replaced by {}", old_id.prefix(), new_id.prefix()))?;
+    if old_id == new_id || laptop.unlocks(old).await? {
         return Err(CliError::failed("the disclosed key still opens the disk"));
     }
     story.note("the key that was read out no longer opens the disk")?;
 
     let request = DisclosureRequest {
-        protector: after,
+        protector: new_id,
         version: KeyVersion::NONE,
         reason: Reason::new("OTHER", "demonstration")?,
         user: Some(User::new("CORP", "alice")?),
@@ -254,8 +263,8 @@ async fn rotate(story: &mut Narrator, laptop: &Laptop, old: &str) -> Result<(), 
         with_package: false,
         approval: None,
     };
-    let disclosed = laptop.help_desk.disclose(&request).await?;
-    if !laptop.unlocks(disclosed.recovery_key.expose_secret()).await? {
+    let disclosure = laptop.help_desk.disclose(&request).await?;
+    if !laptop.unlocks(disclosure.recovery_key.expose_secret()).await? {
         return Err(CliError::failed("the new key does not open the disk"));
     }
 
@@ -266,25 +275,25 @@ async fn rotate(story: &mut Narrator, laptop: &Laptop, old: &str) -> Result<(), 
 impl Laptop {
     /// Returns a command that runs the agent, using the current executable.
     fn command(&self) -> Result<Command, CliError> {
-        let program = std::env::current_exe();
-        let program = program.map_err(|error| CliError::failed(error.to_string()))?;
+        let program =
+            std::env::current_exe().map_err(|error| CliError::failed(error.to_string()))?;
         let mut command = Command::new(program);
         command.args(["setup", "demo-agent", "--config"]).arg(&self.config).kill_on_drop(true);
 
-        // These variables would override the demo's configuration file and make it use the state of
-        // a real agent.
-        let is_agent_variable =
-            |name: &OsString| name.as_encoded_bytes().starts_with(AGENT_ENV_PREFIX);
-        for (name, _) in std::env::vars_os().filter(|(name, _)| is_agent_variable(name)) {
-            command.env_remove(name);
+        // Remove the agent's environment variables. They would override the demo's configuration
+        // file, and could make the demo use the state of a real agent.
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(AGENT_ENV_PREFIX) {
+                command.env_remove(name);
+            }
         }
 
         Ok(command)
     }
 
     fn start_agent(&self) -> Result<Child, CliError> {
-        let log = std::fs::File::create(self.config.with_file_name("agent.log"));
-        let log = log.map_err(|error| CliError::failed(error.to_string()))?;
+        let log = std::fs::File::create(self.config.with_file_name("agent.log"))
+            .map_err(|error| CliError::failed(error.to_string()))?;
 
         let mut command = self.command()?;
         command.args(["run"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
@@ -292,10 +301,10 @@ impl Laptop {
     }
 
     /// Runs an agent command to completion and parses its JSON output.
-    async fn agent(&self, args: &[&str], input: &str) -> Result<Value, CliError> {
+    async fn call_agent(&self, args: &[&str], input: &str) -> Result<Value, CliError> {
         let mut command = self.command()?;
         command.args(args).args(["-o", "json"]);
-        let output = run(command, input).await?;
+        let output = run_with_input(command, input).await?;
         if !output.status.success() {
             let stderr = String::from_utf8_lossy(&output.stderr);
             let stdout = String::from_utf8_lossy(&output.stdout);
@@ -309,21 +318,26 @@ impl Laptop {
     }
 
     /// Returns the id of the key that the agent escrowed last.
-    async fn key(&self) -> Result<ProtectorId, CliError> {
-        let status = self.agent(&["status"], "").await?;
-        let volumes = status.get("volumes").and_then(Value::as_array).into_iter().flatten();
-        let mut keys = volumes.filter(|volume| volume["path"] == self.disk.display().to_string());
-        let key = keys.find_map(|volume| volume["key_id"].as_str()?.parse().ok());
-        key.ok_or_else(|| CliError::failed(format!("the status names no key: {status}")))
+    async fn current_key_id(&self) -> Result<ProtectorId, CliError> {
+        let status = self.call_agent(&["status"], "").await?;
+        status
+            .get("volumes")
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten()
+            .filter(|volume| volume["path"] == self.disk.display().to_string())
+            .find_map(|volume| volume["key_id"].as_str()?.parse().ok())
+            .ok_or_else(|| CliError::failed(format!("the status names no key: {status}")))
     }
 
     async fn make_disk(&self) -> Result<(), CliError> {
-        let disk = std::fs::File::create(&self.disk).and_then(|disk| disk.set_len(96 * MIB));
-        disk.map_err(|error| CliError::failed(error.to_string()))?;
+        std::fs::File::create(&self.disk)
+            .and_then(|disk| disk.set_len(96 * MIB))
+            .map_err(|error| CliError::failed(error.to_string()))?;
 
         let mut mkfs = Command::new("mkfs.ext4");
         mkfs.args(["-q", "-F"]).arg(&self.disk).arg("56M");
-        let output = run(mkfs, "").await?;
+        let output = run_with_input(mkfs, "").await?;
         if output.status.success() { Ok(()) } else { Err(CliError::failed("mkfs.ext4 failed")) }
     }
 
@@ -331,14 +345,15 @@ impl Laptop {
     async fn unlocks(&self, secret: &str) -> Result<bool, CliError> {
         let mut cryptsetup = Command::new(CRYPTSETUP);
         cryptsetup.args(["open", "--test-passphrase", "--key-file", "-"]).arg(&self.disk);
-        Ok(run(cryptsetup, secret).await?.status.success())
+        let output = run_with_input(cryptsetup, secret).await?;
+        Ok(output.status.success())
     }
 }
 
-async fn run(mut command: Command, input: &str) -> Result<Output, CliError> {
-    let failed = |error: std::io::Error| CliError::failed(error.to_string());
+async fn run_with_input(mut command: Command, input: &str) -> Result<Output, CliError> {
+    let io_error = |error: std::io::Error| CliError::failed(error.to_string());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.kill_on_drop(true).spawn().map_err(failed)?;
+    let mut child = command.kill_on_drop(true).spawn().map_err(io_error)?;
 
     if let Some(mut stdin) = child.stdin.take() {
         // Ignore write errors: if the child exits without reading its input, its exit code reports
@@ -346,5 +361,5 @@ async fn run(mut command: Command, input: &str) -> Result<Output, CliError> {
         drop(stdin.write_all(input.as_bytes()).await);
     }
 
-    child.wait_with_output().await.map_err(failed)
+    child.wait_with_output().await.map_err(io_error)
 }

@@ -27,14 +27,14 @@ pub(super) async fn run_disaster(story: &mut Narrator, dir: PathBuf) -> Result<(
     let one_disk = dir.join("one-disk.backup");
 
     story.begin("An administrator takes a backup, and checks it without any server")?;
-    holdfast(story, &stage, &["backup", "create", "--to", text(&backup)]).await?;
+    run_holdfast(story, &stage, &["backup", "create", "--to", path_str(&backup)]).await?;
     let root_key = stage.cluster.dir().join("root.key");
-    let verify = ["backup", "verify", text(&backup), "--key-file", text(&root_key)];
-    holdfast(story, &stage, &verify).await?;
+    let verify = ["backup", "verify", path_str(&backup), "--key-file", path_str(&root_key)];
+    run_holdfast(story, &stage, &verify).await?;
     story.pass()?;
 
     story.begin("Two servers are lost with their disks. The third has no quorum")?;
-    let burnt = Instant::now();
+    let loss_time = Instant::now();
     for node in [1, 2] {
         destroy_node(&mut stage, node).await?;
     }
@@ -44,25 +44,27 @@ pub(super) async fn run_disaster(story: &mut Narrator, dir: PathBuf) -> Result<(
     let recover = [
         "backup",
         "from-data-dir",
-        text(&disk),
+        path_str(&disk),
         "--to",
-        text(&one_disk),
+        path_str(&one_disk),
         "--key-file",
-        text(&root_key),
+        path_str(&root_key),
     ];
-    holdfast(story, &stage, &recover).await?;
+    run_holdfast(story, &stage, &recover).await?;
     story.pass()?;
 
     story.begin("A new server is restored from the surviving disk")?;
-    restore(story, &mut stage, REPLACEMENT_NODES[0], text(&one_disk)).await?;
-    story
-        .note(format!("all keys are back {:.1} s after the loss", burnt.elapsed().as_secs_f64()))?;
+    restore(story, &mut stage, REPLACEMENT_NODES[0], path_str(&one_disk)).await?;
+    story.note(format!(
+        "all keys are back {:.1} s after the loss",
+        loss_time.elapsed().as_secs_f64()
+    ))?;
     story.pass()?;
 
     story.begin("Now all servers are lost. Only the nightly backup is left")?;
     destroy_node(&mut stage, 3).await?;
     destroy_node(&mut stage, REPLACEMENT_NODES[0]).await?;
-    restore(story, &mut stage, REPLACEMENT_NODES[1], text(&backup)).await?;
+    restore(story, &mut stage, REPLACEMENT_NODES[1], path_str(&backup)).await?;
     stage.cluster.stop_node(REPLACEMENT_NODES[1]).await?;
     story.pass()
 }
@@ -82,21 +84,22 @@ async fn restore(
     backup: &str,
 ) -> Result<(), CliError> {
     let config = stage.cluster.add_node(node)?.config_path().to_owned();
-    let restore = ["backup", "restore", "--keep-node-id", "--config", text(&config), backup];
-    holdfast(story, stage, &restore).await?;
+    let restore = ["backup", "restore", "--keep-node-id", "--config", path_str(&config), backup];
+    run_holdfast(story, stage, &restore).await?;
     stage.cluster.start_node(node).await?;
 
     let address = stage.cluster.node(node)?.ports().client_address();
     let confirm =
-        ["cluster", "confirm-restore", "--config", text(&config), "--yes", "--addr", &address];
-    holdfast(story, stage, &confirm).await?;
-    holdfast(story, stage, &["root-key", "unseal", "--auto", "--addr", &address]).await?;
+        ["cluster", "confirm-restore", "--config", path_str(&config), "--yes", "--addr", &address];
+    run_holdfast(story, stage, &confirm).await?;
+    run_holdfast(story, stage, &["root-key", "unseal", "--auto", "--addr", &address]).await?;
 
     let help_desk = stage.cluster.operator(&"helen".parse::<OperatorName>()?)?;
     let help_desk = stage.cluster.client_of_node(node, &help_desk)?;
     for key in &stage.keys {
         let prefix = key.escrow.protector.prefix();
-        if !key.matches(&help_desk.disclose(&key.request()?).await?) {
+        let disclosure = help_desk.disclose(&key.request()?).await?;
+        if !key.matches(&disclosure) {
             return Err(CliError::failed(format!("key {prefix}... differs from the escrowed key")));
         }
         story.note(format!("{prefix} -> {} (same as escrowed)", key.display_text()))?;
@@ -107,7 +110,7 @@ async fn restore(
 
 /// Runs a `holdfast` command as the demo's administrator, and prints the command line and its
 /// output.
-async fn holdfast(story: &Narrator, stage: &DemoState, args: &[&str]) -> Result<(), CliError> {
+async fn run_holdfast(story: &Narrator, stage: &DemoState, args: &[&str]) -> Result<(), CliError> {
     story.note(format!("$ holdfast {}", args.join(" ")))?;
 
     let administrator = stage.cluster.operator(&"admin".parse::<OperatorName>()?)?;
@@ -122,14 +125,17 @@ async fn holdfast(story: &Narrator, stage: &DemoState, args: &[&str]) -> Result<
         .kill_on_drop(true);
 
     let output = command.output().await.map_err(|error| CliError::failed(error.to_string()))?;
-    let printed = if output.status.success() { &output.stdout } else { &output.stderr };
-    let printed = String::from_utf8_lossy(printed);
     if !output.status.success() {
-        return Err(CliError::failed(format!("holdfast {}: {}", args.join(" "), printed.trim())));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(CliError::failed(format!("holdfast {}: {}", args.join(" "), stderr.trim())));
     }
-    printed.lines().try_for_each(|line| story.note(format!("  {line}")))
+
+    for line in String::from_utf8_lossy(&output.stdout).lines() {
+        story.note(format!("  {line}"))?;
+    }
+    Ok(())
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap_or_default()
 }

@@ -10,13 +10,31 @@ use holdfast_core::domain::{
 use secrecy::ExposeSecret as _;
 use uuid::Uuid;
 
+/// A published recovery password, with the reason code for its disclosure.
+struct PublishedKey {
+    password: &'static str,
+    reason: &'static str,
+}
+
 /// BitLocker recovery passwords published in the documentation and tests of other programs (libbde,
-/// dislocker, bitcracker), each with the reason code for its disclosure.
-const BITLOCKER: [(&str, &str); 4] = [
-    ("471207-278498-422125-177177-561902-537405-468006-693451", "LOST_PIN"),
-    ("599907-126192-034078-378543-435050-262383-683309-100661", "TPM_RESET"),
-    ("563200-557084-108284-218900-019151-415437-694144-239976", "BIOS_CHANGED"),
-    ("236808-089419-192665-495704-618299-073414-538373-542366", "LOST_PASSPHRASE"),
+/// dislocker, bitcracker).
+const BITLOCKER: [PublishedKey; 4] = [
+    PublishedKey {
+        password: "471207-278498-422125-177177-561902-537405-468006-693451",
+        reason: "LOST_PIN",
+    },
+    PublishedKey {
+        password: "599907-126192-034078-378543-435050-262383-683309-100661",
+        reason: "TPM_RESET",
+    },
+    PublishedKey {
+        password: "563200-557084-108284-218900-019151-415437-694144-239976",
+        reason: "BIOS_CHANGED",
+    },
+    PublishedKey {
+        password: "236808-089419-192665-495704-618299-073414-538373-542366",
+        reason: "LOST_PASSPHRASE",
+    },
 ];
 
 /// A recovery key used in the demo.
@@ -48,8 +66,8 @@ impl DemoKey {
     }
 
     /// Returns true if the disclosure contains exactly this key.
-    pub(super) fn matches(&self, disclosed: &Disclosure) -> bool {
-        !disclosed.malformed && disclosed.recovery_key.expose_secret() == self.key.expose_secret()
+    pub(super) fn matches(&self, disclosure: &Disclosure) -> bool {
+        !disclosure.malformed && disclosure.recovery_key.expose_secret() == self.key.expose_secret()
     }
 
     /// Returns the help desk's disclosure request for this key.
@@ -72,6 +90,8 @@ impl DemoKey {
             ProtectorKind::Luks2RecoveryKey
             | ProtectorKind::SnapdRecoveryKey
             | ProtectorKind::FleetPassphrase => {
+                // The key is never too short, because each of these kinds has more than 8 ASCII
+                // characters.
                 let first = self.key.expose_secret().get(..8).unwrap_or_default();
                 format!("{first}-... (newly generated: the rest is not shown)")
             }
@@ -80,18 +100,16 @@ impl DemoKey {
 
     /// Returns true if the key's receipt refers to this position in the audit log.
     pub(super) fn is_recorded_at(&self, head: AuditPosition) -> bool {
-        let fields = self.receipt.as_ref().map(|receipt| &receipt.fields);
-        fields.is_some_and(|fields| {
-            fields.audit_sequence == head.sequence && fields.audit_hash == head.hash
-        })
+        let Some(receipt) = &self.receipt else { return false };
+        receipt.fields.audit_sequence == head.sequence && receipt.fields.audit_hash == head.hash
     }
 }
 
 /// Returns four published BitLocker passwords and a new LUKS2 recovery key in systemd's format.
 pub(crate) fn all(device: DeviceId) -> Result<Vec<DemoKey>, CliError> {
     let mut keys = Vec::new();
-    for (text, reason) in BITLOCKER {
-        let key = RecoveryKey::parse(ProtectorKind::BitLockerRecoveryPassword, text)
+    for PublishedKey { password, reason } in BITLOCKER {
+        let key = RecoveryKey::parse(ProtectorKind::BitLockerRecoveryPassword, password)
             .map_err(|error| CliError::failed(error.to_string()))?;
         keys.push(DemoKey::new("BitLocker key", reason, device, key)?);
     }

@@ -48,7 +48,7 @@ impl Narrator {
     pub(super) fn line(&self, line: impl AsRef<str>) -> Result<(), CliError> {
         match self.printer.format() {
             Format::Table | Format::Csv => {
-                self.printer.raw(format!("{}\n", line.as_ref()).as_bytes())
+                self.printer.print_raw(format!("{}\n", line.as_ref()).as_bytes())
             }
             Format::Json => {
                 self.printer.progress(line);
@@ -59,7 +59,10 @@ impl Narrator {
 
     /// Prints a command's text output as an indented part of the demo's narration.
     pub(super) fn show(&self, result: &impl Show) -> Result<(), CliError> {
-        result.text_output().as_str().lines().try_for_each(|line| self.line(format!("     {line}")))
+        for line in result.text_output().as_str().lines() {
+            self.line(format!("     {line}"))?;
+        }
+        Ok(())
     }
 
     pub(super) fn begin(&mut self, title: &str) -> Result<(), CliError> {

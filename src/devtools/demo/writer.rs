@@ -33,16 +33,19 @@ impl Writers {
     /// Starts `count` background tasks that escrow keys for `device` continuously.
     pub(super) fn start(client: &Client, device: DeviceId, count: usize) -> Self {
         let log = Arc::new(Mutex::new(WriteStats::default()));
-        let tasks = (0..count).map(|_| {
+        let mut tasks = Vec::new();
+        for _ in 0..count {
             let client = client.clone();
             let log = Arc::clone(&log);
-            tokio::spawn(async move {
-                if let Err(error) = write(&client, device, &log).await {
+            let task = tokio::spawn(async move {
+                if let Err(error) = escrow_continuously(&client, device, &log).await {
                     log.lock().failure.get_or_insert_with(|| error.to_string());
                 }
-            })
-        });
-        Self { tasks: tasks.collect(), log }
+            });
+            tasks.push(task);
+        }
+
+        Self { log, tasks }
     }
 
     /// Returns the number of writes acknowledged so far.
@@ -67,8 +70,8 @@ impl Writers {
         for task in self.tasks.drain(..) {
             task.abort();
             match task.await {
-                // The task was cancelled, or it ended after a failure that is already recorded in
-                // `log`.
+                // The result is ignored: either the task was cancelled, or it ended after a failure
+                // that is already recorded in `log`.
                 Ok(()) | Err(_) => {}
             }
         }
@@ -83,7 +86,11 @@ impl Drop for Writers {
     }
 }
 
-async fn write(client: &Client, device: DeviceId, log: &Mutex<WriteStats>) -> Result<(), CliError> {
+async fn escrow_continuously(
+    client: &Client,
+    device: DeviceId,
+    log: &Mutex<WriteStats>,
+) -> Result<(), CliError> {
     let mut next = NewEscrow {
         device,
         volume: VolumeId::new(Uuid::new_v4()),

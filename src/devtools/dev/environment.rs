@@ -12,7 +12,7 @@ pub(super) fn environment(view: &DevView) -> String {
     let ca = shell_quoted(&view.node_ca);
     let identities = shell_quoted(&view.identities);
     let processes: String =
-        view.nodes.iter().map(|node| process(node.node_id, node.pid) + "\n").collect();
+        view.nodes.iter().map(|node| pid_assignment(node.node_id, node.pid) + "\n").collect();
 
     format!(
         "PATH={program}:$PATH\n\
@@ -24,10 +24,13 @@ pub(super) fn environment(view: &DevView) -> String {
     )
 }
 
-/// Returns the assignment of a server's process id. The value is empty if the server is down,
-/// because `kill -9 0` would kill the shell and everything that it started.
-fn process(server: u64, pid: u32) -> String {
-    let pid = Some(pid).filter(|pid| *pid != 0).map(|pid| pid.to_string()).unwrap_or_default();
+/// Returns the shell assignment of a server's process id. If the server is down, the value is empty
+/// and not 0, because `kill -9 0` would kill the shell and everything that it started.
+fn pid_assignment(server: u64, pid: u32) -> String {
+    if pid == super::NO_PID {
+        return format!("server{server}=");
+    }
+
     format!("server{server}={pid}")
 }
 
@@ -37,7 +40,7 @@ mod tests {
 
     #[test]
     fn stopped_server_has_an_empty_process_id() {
-        assert_eq!(process(1, 4711), "server1=4711");
-        assert_eq!(process(2, 0), "server2=");
+        assert_eq!(pid_assignment(1, 4711), "server1=4711");
+        assert_eq!(pid_assignment(2, 0), "server2=");
     }
 }

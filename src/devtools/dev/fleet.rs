@@ -21,7 +21,8 @@ use crate::local_cluster::{LocalCluster, LocalError};
 pub(super) const STEP_AGES_H: [u64; 9] =
     [42 * 24, 35 * 24, 28 * 24, 21 * 24, 14 * 24, 7 * 24, 72, 19, 0];
 const LAST_STEP: usize = STEP_AGES_H.len() - 1;
-/// The step at which every active device reports, so that none seems silent in the chart.
+/// A step at which every active device reports even if nothing has changed, so that no active
+/// device appears silent in the chart.
 const MIDDLE_STEP: usize = 3;
 /// Validity of the devices' certificates, in days.
 const CERTIFICATE_DAYS: u32 = 365;
@@ -34,9 +35,11 @@ encrypt_fixed_data = \"required\"
 [groups.finance]
 tpm = \"with-pin\"
 ";
-/// The groups of the offices, with the prefixes of their host names.
-pub(super) const OFFICES: [(&str, &str); 3] =
-    [("berlin", "BER"), ("lyon", "LYS"), ("seoul", "SEL")];
+pub(super) const OFFICES: [Office; 3] = [
+    Office { group: "berlin", host_prefix: "BER" },
+    Office { group: "lyon", host_prefix: "LYS" },
+    Office { group: "seoul", host_prefix: "SEL" },
+];
 const GIVEN_NAMES: [&str; 17] = [
     "amara", "ben", "chloe", "daniel", "elif", "felix", "grace", "hana", "ivan", "jisoo", "karim",
     "lena", "mateo", "nora", "omar", "priya", "sofia",
@@ -45,12 +48,28 @@ const SURNAMES: [&str; 19] = [
     "adler", "bernard", "choi", "dubois", "evans", "fischer", "garcia", "haddad", "ito", "jensen",
     "kim", "lopez", "martin", "novak", "okafor", "park", "rossi", "silva", "weber",
 ];
-const MODELS: [(&str, &str); 4] = [
-    ("Lenovo", "ThinkPad T14 Gen 5"),
-    ("Dell Inc.", "Latitude 7450"),
-    ("HP", "EliteBook 840 G11"),
-    ("Lenovo", "ThinkPad X1 Carbon Gen 12"),
+const MODELS: [Model; 4] = [
+    Model { manufacturer: "Lenovo", name: "ThinkPad T14 Gen 5" },
+    Model { manufacturer: "Dell Inc.", name: "Latitude 7450" },
+    Model { manufacturer: "HP", name: "EliteBook 840 G11" },
+    Model { manufacturer: "Lenovo", name: "ThinkPad X1 Carbon Gen 12" },
 ];
+
+/// An office of the example company.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Office {
+    /// The group of its devices.
+    pub(super) group: &'static str,
+    /// The prefix of its host names.
+    host_prefix: &'static str,
+}
+
+/// A model of laptop.
+#[derive(Clone, Copy, Default)]
+struct Model {
+    manufacturer: &'static str,
+    name: &'static str,
+}
 
 /// What is special about a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,22 +88,30 @@ enum Story {
     Lost,
 }
 
-/// The stories, each with the interval at which it recurs. Every story occurs among the first
-/// devices, so that a small fleet has them all.
-const STORIES: [(Story, usize); 11] = [
-    (Story::NotEncrypted, 31),
-    (Story::Suspended, 67),
-    (Story::NoKey, 83),
-    (Story::DeadKey, 149),
-    (Story::Disclosed, 59),
-    (Story::AwaitsApproval, 173),
-    (Story::Exempt, 101),
-    (Story::AsksForExemption, 157),
-    (Story::Retired, 47),
-    (Story::Silent, 43),
-    (Story::Lost, 211),
+/// A story, with the number of devices after which it recurs.
+struct RecurringStory {
+    story: Story,
+    interval: usize,
+}
+
+/// The stories. A device has the first story for which its number modulo `interval` equals the
+/// story's index. The first devices thus have one story each, so that even a small fleet has them
+/// all.
+const STORIES: [RecurringStory; 11] = [
+    RecurringStory { story: Story::NotEncrypted, interval: 31 },
+    RecurringStory { story: Story::Suspended, interval: 67 },
+    RecurringStory { story: Story::NoKey, interval: 83 },
+    RecurringStory { story: Story::DeadKey, interval: 149 },
+    RecurringStory { story: Story::Disclosed, interval: 59 },
+    RecurringStory { story: Story::AwaitsApproval, interval: 173 },
+    RecurringStory { story: Story::Exempt, interval: 101 },
+    RecurringStory { story: Story::AsksForExemption, interval: 157 },
+    RecurringStory { story: Story::Retired, interval: 47 },
+    RecurringStory { story: Story::Silent, interval: 43 },
+    RecurringStory { story: Story::Lost, interval: 211 },
 ];
-/// The number of devices after which no more keys are disclosed, to stay within the quotas.
+/// Keys are disclosed or requested only for devices with a number below this, to stay within the
+/// quotas.
 const MAX_HELP_DESK_DEVICES: usize = 500;
 
 /// One device of the example fleet.
@@ -106,6 +133,7 @@ struct Milestones {
 }
 
 fn pick<T: Copy + Default>(choices: &[T], number: usize) -> T {
+    // The fallback is unreachable, because the remainder is always a valid index.
     choices.get(number % choices.len()).copied().unwrap_or_default()
 }
 
@@ -117,13 +145,17 @@ impl Device {
         directory: &Path,
         now: Timestamp,
     ) -> Result<Self, CliError> {
-        let mut stories = STORIES.iter().enumerate();
-        let story = stories.find(|(offset, (_, interval))| number % interval == *offset);
-        let story = story.map_or(Story::Healthy, |(_, (story, _))| *story);
+        let story = STORIES
+            .iter()
+            .enumerate()
+            .find(|(offset, entry)| number % entry.interval == *offset)
+            .map_or(Story::Healthy, |(_, entry)| entry.story);
 
         let account = format!("{}.{}", pick(&GIVEN_NAMES, number), pick(&SURNAMES, number));
-        // The factor spreads the devices with a story over the range of asset numbers.
-        let name = format!("{}-LT-{:04}", pick(&OFFICES, number).1, (number * 389 + 517) % 10_000);
+        // Devices with a story have low numbers. The multiplication scatters them over the whole
+        // range of asset numbers.
+        let asset_number = (number * 389 + 517) % 10_000;
+        let name = format!("{}-LT-{asset_number:04}", pick(&OFFICES, number).host_prefix);
         let escrow = NewEscrow {
             device: DeviceId::new(Uuid::new_v4()),
             volume: VolumeId::new(Uuid::new_v4()),
@@ -134,8 +166,10 @@ impl Device {
             users: vec![User::new("CORP", account)?],
         };
 
-        let identity = pki.issue(&Subject::Agent(escrow.device), CERTIFICATE_DAYS, directory, now);
-        Ok(Self { number, story, identity: identity.map_err(LocalError::from)?, escrow })
+        let identity = pki
+            .issue(&Subject::Agent(escrow.device), CERTIFICATE_DAYS, directory, now)
+            .map_err(LocalError::from)?;
+        Ok(Self { number, story, identity, escrow })
     }
 
     /// Returns the steps of the device's first report, of its encryption and of its last report.
@@ -179,11 +213,14 @@ impl Device {
             return plain;
         }
 
-        let method = match self.is_linux() {
-            true => v1::UnlockMethod::Password,
-            // One in seven laptops of the finance group still lacks its PIN.
-            false if self.is_in_finance() && self.number % 7 != 1 => v1::UnlockMethod::TpmPin,
-            false => v1::UnlockMethod::Tpm,
+        // One in seven laptops of the finance group still lacks its PIN.
+        let has_pin = self.is_in_finance() && self.number % 7 != 1;
+        let method = if self.is_linux() {
+            v1::UnlockMethod::Password
+        } else if has_pin {
+            v1::UnlockMethod::TpmPin
+        } else {
+            v1::UnlockMethod::Tpm
         };
         let has_key = !matches!(self.story, Story::NoKey | Story::DeadKey);
         let key_id =
@@ -208,7 +245,7 @@ impl Device {
     }
 
     fn report(&self, step: usize, now: Timestamp) -> v1::ReportComplianceRequest {
-        let (manufacturer, model) = pick(&MODELS, self.number);
+        let model = pick(&MODELS, self.number);
         let systems = if self.is_linux() {
             ["Ubuntu 24.04 LTS", "Fedora Linux 42"]
         } else {
@@ -219,9 +256,9 @@ impl Device {
             device_id: self.escrow.device.to_string(),
             host_name: self.escrow.host_name.to_string(),
             operating_system: pick(&systems, self.number / 7).to_owned(),
-            manufacturer: manufacturer.to_owned(),
+            manufacturer: model.manufacturer.to_owned(),
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-            model: model.to_owned(),
+            model: model.name.to_owned(),
             serial_number: format!("PF{:06X}", (self.number * 104_729 + 0x3A_0000) % 0x100_0000),
             users: self.escrow.users.iter().map(wire::user).collect(),
             volumes: vec![self.volume(step, now)],
@@ -248,9 +285,10 @@ impl Device {
 
         let agent = cluster.client(&self.identity)?;
         if step == encrypted && self.is_encrypted(step) && self.story != Story::NoKey {
-            let kind = match self.is_linux() {
-                true => ProtectorKind::Luks2RecoveryKey,
-                false => ProtectorKind::BitLockerRecoveryPassword,
+            let kind = if self.is_linux() {
+                ProtectorKind::Luks2RecoveryKey
+            } else {
+                ProtectorKind::BitLockerRecoveryPassword
             };
             let key = RecoveryKey::generate(kind, &mut system_rng());
             agent.escrow(&self.escrow, &key, None).await?;
@@ -258,9 +296,10 @@ impl Device {
 
         agent.report_compliance(self.report(step, now)).await?;
         if step == first {
-            let office = pick(&OFFICES, self.number).0;
-            for group in [office].into_iter().chain(self.is_in_finance().then_some("finance")) {
-                administrator.add_to_group(self.escrow.device, &group.parse()?).await?;
+            let office = pick(&OFFICES, self.number);
+            administrator.add_to_group(self.escrow.device, &office.group.parse()?).await?;
+            if self.is_in_finance() {
+                administrator.add_to_group(self.escrow.device, &"finance".parse()?).await?;
             }
         }
 

@@ -1,7 +1,8 @@
 //! Gives the example fleet a past, so that the console has a chart and silent devices.
 //!
-//! Servers set every timestamp. The first start of `holdfast dev` therefore runs them with a clock
-//! that begins six weeks ago and advances in steps, while the devices use the public API.
+//! Every timestamp is set by the servers, so a client cannot backdate anything. The first start of
+//! `holdfast dev` therefore runs the servers with a clock that begins six weeks ago and advances in
+//! steps, while the devices use the public API.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -51,20 +52,23 @@ pub(super) async fn create(cluster: &mut LocalCluster, count: u16) -> Result<(),
 
 async fn run_steps(cluster: &LocalCluster, clock: &PastClock, count: u16) -> Result<(), CliError> {
     let administrator = &cluster.administrator()?;
-    let help_desk = &cluster.client(&Identities::create(cluster).await?.help_desk)?;
+    let identities = Identities::create(cluster).await?;
+    let help_desk = &cluster.client(&identities.help_desk)?;
 
     // Without this CA, no device could enrol with a set-up file from the console.
     administrator.create_agent_ca(1).await?;
-    for group in OFFICES.map(|(group, _)| group).into_iter().chain(["finance"]) {
-        administrator.create_group(&group.parse()?).await?;
+    for office in OFFICES {
+        administrator.create_group(&office.group.parse()?).await?;
     }
+    administrator.create_group(&"finance".parse()?).await?;
     administrator.set_compliance_policy(0, POLICY).await?;
 
     // The devices never call again, so their certificates are not kept.
     let scratch = tempfile::tempdir_in(cluster.dir())
         .map_err(|error| CliError::failed(format!("creating a temporary directory: {error}")))?;
-    let device = |number| Device::new(number, cluster.pki(), scratch.path(), clock.now());
-    let devices = (0..usize::from(count)).map(device).collect::<Result<Vec<_>, _>>()?;
+    let devices = (0..usize::from(count))
+        .map(|number| Device::new(number, cluster.pki(), scratch.path(), clock.now()))
+        .collect::<Result<Vec<_>, _>>()?;
     let all_devices = || futures::stream::iter(&devices).map(Ok);
 
     for (step, age_h) in STEP_AGES_H.into_iter().enumerate() {
@@ -94,17 +98,20 @@ async fn wait_for_yesterdays_totals(reader: &Client, now: Timestamp) -> Result<(
         matches!(day, Some(Value::TimeMs(ms)) if *ms >= yesterday)
     };
 
-    let recorded = wait_for("the leader records the day's totals", TOTALS_TIMEOUT, || async {
+    wait_for("the leader records the day's totals", TOTALS_TIMEOUT, || async {
         let report = Report::OverTime.name().to_owned();
         let request = v1::RunReportRequest { report, ..Default::default() };
         let mut days = reader.report(&request).await.map_err(|error| error.to_string())?;
 
         let mut is_recorded = days.head.lines.iter().any(is_new);
         while let Some(part) = days.next().await.map_err(|error| error.to_string())? {
-            is_recorded |= part.lines.iter().any(is_new);
+            if part.lines.iter().any(is_new) {
+                is_recorded = true;
+            }
         }
 
-        is_recorded.then_some(()).ok_or_else(|| "they are missing".to_owned())
-    });
-    Ok(recorded.await?)
+        if is_recorded { Ok(()) } else { Err("they are missing".to_owned()) }
+    })
+    .await?;
+    Ok(())
 }

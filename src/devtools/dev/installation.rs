@@ -1,5 +1,6 @@
-//! Completes the installation of the example fleet's cluster as an administrator would, so that
-//! Home opens on the fleet without any special case in the portal.
+//! Completes the installation of the example fleet's cluster as an administrator would. The
+//! portal's Home page then shows the fleet, and the portal needs no special case for `holdfast
+//! dev`.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -25,13 +26,15 @@ pub(super) async fn complete(cluster: &LocalCluster, printer: Printer) -> Result
     let portal = toml::Table::from_iter([("checklist".to_owned(), "hidden".into())]);
     for (name, table) in [("backup", backup), ("portal", portal)] {
         let settings = toml::Table::from_iter([(name.to_owned(), table.into())]);
-        for problem in cluster.set_settings(&settings).await? {
+        let problems = cluster.set_settings(&settings).await?;
+        for problem in problems {
             printer.progress(problem);
         }
     }
 
     printer.progress("taking a backup, and rehearsing its restore");
-    // The cluster is usable without a rehearsal, and Home then shows the reminder.
+    // A failed rehearsal is only reported: the cluster is still usable, and the Home page then
+    // shows a reminder.
     if let Err(error) = rehearse(cluster, &backups).await {
         printer.progress(format!("no restore was rehearsed: {error}"));
     }
@@ -41,12 +44,12 @@ pub(super) async fn complete(cluster: &LocalCluster, printer: Printer) -> Result
 /// Waits for the first scheduled backup, and runs `holdfast backup rehearse` on it.
 async fn rehearse(cluster: &LocalCluster, backups: &Path) -> Result<(), CliError> {
     let client = &cluster.administrator()?;
-    let stored = wait_for("the first backup is stored", BACKUP_TIMEOUT, || async {
-        let status = client.status_with_leader(false).await.map_err(|error| error.to_string())?;
+    wait_for("the first backup is stored", BACKUP_TIMEOUT, || async {
+        let status = client.status_with_leader().await.map_err(|error| error.to_string())?;
         let schedule = status.backups.unwrap_or_default();
         if schedule.newest_name.is_empty() { Err(schedule.failure) } else { Ok(()) }
-    });
-    stored.await?;
+    })
+    .await?;
 
     let administrator = cluster.operator(&ADMINISTRATOR.parse::<OperatorName>()?)?;
     let mut command = Command::new(cluster.program());

@@ -41,10 +41,11 @@ pub(crate) struct DevPortal {
 impl DevPortal {
     pub(crate) fn new(dir: &Path) -> Result<Self, LocalError> {
         let dir = std::path::absolute(dir)
-            .map_err(|source| LocalError::Io { path: dir.to_owned(), source })?;
-        let dir = dir.join("portal");
+            .map_err(|source| LocalError::Io { path: dir.to_owned(), source })?
+            .join("portal");
 
-        // The URLs are among the cluster's settings, so a later start must use the same ports.
+        // The URLs are stored in the cluster's settings, so a later start must use the same ports.
+        // The first start chooses them, and later starts read them from this file.
         let path = dir.join(PORTS_FILE);
         if !path.exists() {
             let (portal_port, portal_claim) = choose_one()?;
@@ -56,10 +57,10 @@ impl DevPortal {
             });
         }
 
-        let read = std::fs::read(&path).map_err(|error| error.to_string());
-        let ports =
-            read.and_then(|json| serde_json::from_slice(&json).map_err(|error| error.to_string()));
-        let ports: [u16; 2] = ports.map_err(|problem| LocalError::Description { path, problem })?;
+        let ports: [u16; 2] = std::fs::read(&path)
+            .map_err(|error| error.to_string())
+            .and_then(|json| serde_json::from_slice(&json).map_err(|error| error.to_string()))
+            .map_err(|problem| LocalError::Description { path, problem })?;
         Ok(Self { dir, ports, _claims: ports.into_iter().filter_map(claim).collect() })
     }
 
@@ -83,45 +84,45 @@ impl DevPortal {
     /// Returns the server configuration tables for the portal, OIDC and self-service.
     pub(crate) fn tables(&self) -> toml::Table {
         let [url, issuer] = self.urls();
-        let path = |name| toml::Value::from(self.file(name).display().to_string());
-        let texts = |pairs: [(&str, toml::Value); 4]| -> toml::Table {
-            pairs.map(|(name, value)| (name.to_owned(), value)).into_iter().collect()
-        };
+        let path_value = |name| toml::Value::from(self.file(name).display().to_string());
 
-        let portal = texts([
+        let portal = table([
             ("url", url.into()),
-            ("cert", path("portal.pem")),
-            ("key", path("portal.key")),
+            ("cert", path_value("portal.pem")),
+            ("key", path_value("portal.key")),
             ("client_id", CLIENT.into()),
         ]);
-        let oidc = texts([
+        let oidc = table([
             ("issuer", issuer.into()),
             ("audience", AUDIENCE.into()),
-            ("ca_file", path("ca.pem")),
+            ("ca_file", path_value("ca.pem")),
             ("algorithms", vec!["EdDSA"].into()),
         ]);
-        let claims: toml::Table = [("CORP".to_owned(), ACCOUNT.into())].into_iter().collect();
-        let self_service = [("claims".to_owned(), claims.into())].into_iter().collect();
+        let claims = table([("CORP", ACCOUNT.into())]);
+        let self_service = table([("claims", claims.into())]);
 
-        [("portal", portal), ("oidc", oidc), ("self_service", self_service)]
-            .map(|(name, table)| (name.to_owned(), table.into()))
-            .into_iter()
-            .collect()
+        table([
+            ("portal", portal.into()),
+            ("oidc", oidc.into()),
+            ("self_service", self_service.into()),
+        ])
     }
 
     /// Grants roles to the groups of the identity provider. Existing grants are skipped, so that
     /// they create no second audit record.
     pub(crate) async fn grant_groups(cluster: &LocalCluster) -> Result<(), CliError> {
         let client = cluster.administrator()?;
-        let known = client.grants().await?;
+        let grants = client.grants().await?;
         for (group, role) in [
             ("group/help-desk", Role::HelpDesk),
             ("group/help-desk", Role::ReportReader),
             ("group/auditors", Role::Auditor),
             ("group/administrators", Role::Administrator),
         ] {
-            if !known.iter().any(|grant| grant.grantee == group && grant.role() == wire::role(role))
-            {
+            let is_granted = grants
+                .iter()
+                .any(|grant| grant.grantee == group && grant.role() == wire::role(role));
+            if !is_granted {
                 client.grant_for(&group.parse()?, role, &DeviceScope::ALL).await?;
             }
         }
@@ -136,32 +137,30 @@ impl DevPortal {
         servers: Vec<String>,
         tasks: &mut JoinSet<()>,
     ) -> Result<(), CliError> {
-        let listen = |port| async move {
-            TcpListener::bind(("127.0.0.1", port))
-                .await
-                .map_err(|error| CliError::failed(format!("127.0.0.1:{port}: {error}")))
-        };
-
         let [portal_port, provider_port] = self.ports;
-        tasks.spawn(forward(listen(portal_port).await?, servers));
+        let portal_listener = listen(portal_port).await?;
+        tasks.spawn(forward_connections(portal_listener, servers));
 
-        let operators = cluster.pki().ca_path(CaKind::Operator);
-        let failed =
+        let operator_ca = cluster.pki().ca_path(CaKind::Operator);
+        let provider_error =
             |error: &dyn std::error::Error| CliError::failed(format!("the provider: {error}"));
-        let operators =
-            Authority::from_pem_file("operator", &operators).map_err(|error| failed(&error))?;
+        let operators = Authority::from_pem_file("operator", &operator_ca)
+            .map_err(|error| provider_error(&error))?;
         let certificate = self.file("portal.pem");
         let key = self.file("portal.key");
-        let config =
-            browser_port_config(&operators, &certificate, &key).map_err(|error| failed(&error))?;
+        let config = browser_port_config(&operators, &certificate, &key)
+            .map_err(|error| provider_error(&error))?;
 
         let (sender, config) = watch::channel(config);
-        let (running, ended) = watch::channel(false);
-        let connections =
-            incoming(listen(provider_port).await?, config, IncomingOptions::default());
+        let (running, shutdown) = watch::channel(false);
+        let provider_listener = listen(provider_port).await?;
+        let connections = incoming(provider_listener, config, IncomingOptions::default());
         let pages = provider::router(self.urls()[1].clone())?;
         tasks.spawn(async move {
-            serve_pages(connections, pages, HttpLimits::INTERNAL, Arc::default(), ended).await;
+            serve_pages(connections, pages, HttpLimits::INTERNAL, Arc::default(), shutdown).await;
+
+            // The task owns both senders, so that their channels stay open while the pages are
+            // served.
             drop((sender, running));
         });
 
@@ -175,7 +174,7 @@ impl DevPortal {
             return Ok(());
         }
 
-        let PortalCertificate { ca, certificate, key } = certificate()
+        let PortalCertificate { ca, certificate, key } = generate_certificate()
             .map_err(|error| CliError::failed(format!("the portal's certificate: {error}")))?;
 
         std::fs::create_dir_all(&self.dir)
@@ -183,10 +182,25 @@ impl DevPortal {
         write_json(&self.file(PORTS_FILE), &self.ports)?;
         write_atomically(&self.file("ca.pem"), ca.as_bytes())?;
         write_atomically(&self.file("portal.pem"), certificate.as_bytes())?;
+
+        // The key is written last, because its existence tells a later start that all files are
+        // complete.
         let path = self.file("portal.key");
         replace_private(&path, key.as_bytes())
             .map_err(|error| CliError::failed(format!("{}: {error}", path.display())))
     }
+}
+
+/// Builds a TOML table from its entries.
+fn table<const N: usize>(entries: [(&str, toml::Value); N]) -> toml::Table {
+    entries.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// Listens on a port of the loopback address.
+async fn listen(port: u16) -> Result<TcpListener, CliError> {
+    TcpListener::bind(("127.0.0.1", port))
+        .await
+        .map_err(|error| CliError::failed(format!("127.0.0.1:{port}: {error}")))
 }
 
 /// A CA, a certificate for localhost and its private key, all in PEM.
@@ -197,7 +211,7 @@ struct PortalCertificate {
 }
 
 /// Generates the portal's certificate and its CA.
-fn certificate() -> Result<PortalCertificate, rcgen::Error> {
+fn generate_certificate() -> Result<PortalCertificate, rcgen::Error> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -212,7 +226,7 @@ fn certificate() -> Result<PortalCertificate, rcgen::Error> {
 }
 
 /// Forwards each connection to the first server that accepts it, as a load balancer would.
-async fn forward(listener: TcpListener, servers: Vec<String>) {
+async fn forward_connections(listener: TcpListener, servers: Vec<String>) {
     let servers = Arc::new(servers);
     let mut open = JoinSet::new();
     loop {
@@ -226,9 +240,10 @@ async fn forward(listener: TcpListener, servers: Vec<String>) {
         open.spawn(async move {
             for server in servers.iter() {
                 if let Ok(mut server) = TcpStream::connect(server).await {
-                    // With Nagle's algorithm, the end of a page can wait 40 ms for an
-                    // acknowledgement. A connection that cannot be configured has been closed.
-                    if browser.set_nodelay(true).and(server.set_nodelay(true)).is_err() {
+                    // Disable Nagle's algorithm, with which the end of a page can wait 40 ms for an
+                    // acknowledgement. If that fails, one of the connections is already closed.
+                    let result = browser.set_nodelay(true).and(server.set_nodelay(true));
+                    if result.is_err() {
                         return;
                     }
                     drop(copy_bidirectional(&mut browser, &mut server).await);

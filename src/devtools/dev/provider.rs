@@ -27,12 +27,12 @@ pub(super) const AUDIENCE: &str = "https://holdfast.localhost";
 pub(super) const CLIENT: &str = "portal";
 /// The development identity provider's users and their groups. A name can take a suffix: `hugo-2`
 /// is also in the help desk.
-pub(super) const USERS: [(&str, &str); 5] = [
-    ("alice", "staff"),
-    ("hugo", "help-desk"),
-    ("ada", "auditors"),
-    ("root", "administrators"),
-    ("rita", "administrators"),
+const USERS: [DevUser; 5] = [
+    DevUser { name: "alice", group: "staff" },
+    DevUser { name: "hugo", group: "help-desk" },
+    DevUser { name: "ada", group: "auditors" },
+    DevUser { name: "root", group: "administrators" },
+    DevUser { name: "rita", group: "administrators" },
 ];
 /// The claim that holds a user's account name in the domain CORP.
 pub(super) const ACCOUNT: &str = "account";
@@ -41,6 +41,12 @@ const SESSION_COOKIE: &str = "dev-user";
 const KEY_ID: &str = "dev";
 /// Lifetime of the development identity provider's tokens, in seconds.
 const TOKEN_TTL_SECS: u64 = 900;
+
+/// A user of the development identity provider.
+struct DevUser {
+    name: &'static str,
+    group: &'static str,
+}
 
 pub(super) struct Provider {
     issuer: String,
@@ -82,9 +88,8 @@ struct TokenRequest {
 
 /// Creates the development identity provider with a new signing key, and returns its HTTP routes.
 pub(super) fn router(issuer: String) -> Result<Router, CliError> {
-    let pair = KeyPair::generate_for(&PKCS_ED25519);
-    let pair =
-        pair.map_err(|error| CliError::failed(format!("failed to generate a key: {error}")))?;
+    let pair = KeyPair::generate_for(&PKCS_ED25519)
+        .map_err(|error| CliError::failed(format!("failed to generate a key: {error}")))?;
     let provider = Arc::new(Provider {
         issuer,
         key: EncodingKey::from_ed_der(&pair.serialize_der()),
@@ -121,7 +126,7 @@ async fn keys(State(provider): State<Arc<Provider>>) -> Json<Value> {
 async fn authorize(
     State(provider): State<Arc<Provider>>,
     Query(request): Query<AuthorizationRequest>,
-    Query(UserChoice { who, prompt }): Query<UserChoice>,
+    Query(choice): Query<UserChoice>,
     headers: HeaderMap,
 ) -> Response {
     let local = ["https://localhost:", "http://127.0.0.1:"];
@@ -129,70 +134,85 @@ async fn authorize(
         return (StatusCode::BAD_REQUEST, "redirect_uri: is not on this machine").into_response();
     }
 
-    let query = |pairs: &[(&str, &str)]| {
-        let mut query = form_urlencoded::Serializer::new(String::new());
-        query.extend_pairs(pairs).finish()
+    // Without an explicit choice, the user in the cookie is logged in again, unless the portal
+    // demands a new login.
+    let who = match choice.who {
+        None if choice.prompt.is_none() => session_user(&headers),
+        who => who,
     };
-    let Some(who) = who.or_else(|| session_user(&headers).filter(|_| prompt.is_none())) else {
-        let link = |(name, group): (&str, &str)| {
-            let parameters = query(&[
-                ("client_id", &request.client_id),
-                ("redirect_uri", &request.redirect_uri),
-                ("state", &request.state),
-                ("nonce", &request.nonce),
-                ("code_challenge", &request.code_challenge),
-                ("who", name),
-            ]);
-            let parameters = parameters.replace('&', "&amp;");
-            format!("<a id=\"{name}\" href=\"/authorize?{parameters}\"><b>{name}</b> {group}</a>")
-        };
-        let links: String = USERS.into_iter().map(link).collect();
+    let Some(who) = who else {
+        let links: String = USERS.iter().map(|user| login_link(&request, user)).collect();
         return Html(include_str!("provider.html").replace("{links}", &links)).into_response();
     };
 
     let code = holdfast_core::runtime::random_uuid().to_string();
-    let parameters = query(&[("code", &code), ("state", &request.state)]);
+    let parameters = encode_query(&[("code", &code), ("state", &request.state)]);
     let redirect = Redirect::to(&format!("{}?{parameters}", request.redirect_uri));
-    let cookie = format!("{}; Secure; HttpOnly; SameSite=Lax", query(&[(SESSION_COOKIE, &who)]));
+    let cookie =
+        format!("{}; Secure; HttpOnly; SameSite=Lax", encode_query(&[(SESSION_COOKIE, &who)]));
 
     provider.codes.lock().insert(code, PendingLogin { request, user: who });
     ([(SET_COOKIE, cookie)], redirect).into_response()
 }
 
+/// Returns the link that repeats an authorization request as `user`.
+fn login_link(request: &AuthorizationRequest, user: &DevUser) -> String {
+    let DevUser { name, group } = *user;
+    let parameters = encode_query(&[
+        ("client_id", &request.client_id),
+        ("redirect_uri", &request.redirect_uri),
+        ("state", &request.state),
+        ("nonce", &request.nonce),
+        ("code_challenge", &request.code_challenge),
+        ("who", name),
+    ])
+    .replace('&', "&amp;");
+    format!("<a id=\"{name}\" href=\"/authorize?{parameters}\"><b>{name}</b> {group}</a>")
+}
+
+/// Encodes names and values as the query of a URL.
+fn encode_query(pairs: &[(&str, &str)]) -> String {
+    form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish()
+}
+
 /// Returns the user whom the visitor chose last.
 fn session_user(headers: &HeaderMap) -> Option<String> {
-    let cookies = headers.get(COOKIE)?.to_str().ok()?.split(';');
-    let mut pairs = cookies.flat_map(|cookie| form_urlencoded::parse(cookie.trim().as_bytes()));
-    pairs.find(|(name, _)| name == SESSION_COOKIE).map(|(_, user)| user.into_owned())
+    let cookies = headers.get(COOKIE)?.to_str().ok()?;
+    cookies
+        .split(';')
+        .flat_map(|cookie| form_urlencoded::parse(cookie.trim().as_bytes()))
+        .find(|(name, _)| name == SESSION_COOKIE)
+        .map(|(_, user)| user.into_owned())
 }
 
 async fn token(
     State(provider): State<Arc<Provider>>,
     Form(TokenRequest { code, code_verifier }): Form<TokenRequest>,
 ) -> Response {
-    let refused = || (StatusCode::BAD_REQUEST, Json(json!({ "error": "invalid_grant" })));
+    let invalid_grant_response =
+        || (StatusCode::BAD_REQUEST, Json(json!({ "error": "invalid_grant" })));
     let Some(PendingLogin { request, user }) = provider.codes.lock().remove(&code) else {
-        return refused().into_response();
+        return invalid_grant_response().into_response();
     };
     if URL_SAFE_NO_PAD.encode(Sha256::digest(code_verifier)) != request.code_challenge {
-        return refused().into_response();
+        return invalid_grant_response().into_response();
     }
 
     let now = SystemClock.now().as_millis() / 1000;
     let groups: Vec<_> = USERS
         .iter()
-        .filter(|(name, _)| user.split('-').next() == Some(name))
-        .map(|(_, group)| group)
+        .filter(|entry| user.split('-').next() == Some(entry.name))
+        .map(|entry| entry.group)
         .collect();
-    let claims = |audience: &str| {
+    let claims_for = |audience: &str| {
         json!({
             "iss": provider.issuer, "aud": audience, "sub": user, "iat": now,
             "exp": now + TOKEN_TTL_SECS,
         })
     };
 
-    let mut access = claims(AUDIENCE);
-    let mut id = claims(&request.client_id);
+    let mut access = claims_for(AUDIENCE);
+    let mut id = claims_for(&request.client_id);
     if let (Some(access), Some(id)) = (access.as_object_mut(), id.as_object_mut()) {
         access.insert("groups".to_owned(), json!(groups));
         access.insert(ACCOUNT.to_owned(), json!(user));
@@ -204,8 +224,8 @@ async fn token(
     }
 
     let header = Header { kid: Some(KEY_ID.to_owned()), ..Header::new(Algorithm::EdDSA) };
-    let signed = |claims: &Value| encode(&header, claims, &provider.key);
-    match (signed(&access), signed(&id)) {
+    let sign_token = |claims: &Value| encode(&header, claims, &provider.key);
+    match (sign_token(&access), sign_token(&id)) {
         (Ok(access_token), Ok(id_token)) => Json(json!({
             "access_token": access_token, "id_token": id_token, "token_type": "Bearer",
         }))

@@ -12,6 +12,18 @@ use tokio::time::Instant;
 use super::error::LocalError;
 use super::{LocalCluster, LocalNode, POLL_INTERVAL, START_TIMEOUT};
 
+/// The `leader_id` in a status if there is no leader.
+const NO_LEADER: u64 = 0;
+
+/// The state that all members have at one log index.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CommonState {
+    /// The index of the last applied entry.
+    pub index: u64,
+    /// The state digest, in hexadecimal.
+    pub digest: String,
+}
+
 impl LocalCluster {
     /// Waits until the cluster is healthy and node `id` has reached the highest log index that any
     /// member had applied at that time. Returns the node's applied index.
@@ -23,7 +35,7 @@ impl LocalCluster {
         let deadline = Instant::now().checked_add(limit);
         loop {
             self.check_running()?;
-            let last = match client.status(true).await {
+            let last_reason = match client.status_of_all_members().await {
                 Ok(status) => match member(&status, id) {
                     Some(member) if member.applied_index >= goal => return Ok(member.applied_index),
                     Some(member) => format!("it is at {} of {goal}", member.applied_index),
@@ -33,22 +45,21 @@ impl LocalCluster {
             };
 
             if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
-                return Err(timeout(format!("node {id} catches up"), limit, last));
+                return Err(timeout(format!("node {id} catches up"), limit, last_reason));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Waits until all members have applied the same entry and have equal state digests. Returns
-    /// the log index and the digest in hexadecimal.
+    /// Waits until all members have applied the same entry and have equal state digests.
     ///
     /// # Errors
     /// Fails on timeout, which includes digests that keep differing at the same index.
-    pub async fn wait_same_digest(&self, limit: Duration) -> Result<(u64, String), LocalError> {
+    pub async fn wait_same_digest(&self, limit: Duration) -> Result<CommonState, LocalError> {
         let client = self.administrator()?;
         wait_for("all members have the same state at the same log index", limit, || async {
-            let status = client.status(true).await.map_err(|error| error.to_string())?;
-            same_digest(&status)
+            let status = client.status_of_all_members().await.map_err(|error| error.to_string())?;
+            check_same_digest(&status)
         })
         .await
     }
@@ -74,8 +85,8 @@ impl LocalCluster {
         let deadline = Instant::now().checked_add(limit);
         loop {
             self.check_running()?;
-            let last = match client.status(true).await {
-                Ok(status) => match unhealthy(&status, running) {
+            let last_reason = match client.status_of_all_members().await {
+                Ok(status) => match find_health_problem(&status, running) {
                     None => return Ok(status),
                     Some(reason) => reason,
                 },
@@ -83,7 +94,7 @@ impl LocalCluster {
             };
 
             if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
-                return Err(timeout("all running members work".to_owned(), limit, last));
+                return Err(timeout("all running members work".to_owned(), limit, last_reason));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -93,8 +104,8 @@ impl LocalCluster {
     pub async fn leader(&self) -> Result<u64, LocalError> {
         let client = self.administrator()?;
         wait_for("a leader is elected", START_TIMEOUT, || async {
-            let status = client.status(false).await.map_err(|error| error.to_string())?;
-            if status.leader_id == 0 {
+            let status = client.status().await.map_err(|error| error.to_string())?;
+            if status.leader_id == NO_LEADER {
                 Err("there is no leader".to_owned())
             } else {
                 Ok(status.leader_id)
@@ -112,7 +123,7 @@ fn member(status: &v1::GetStatusResponse, id: u64) -> Option<&v1::MemberStatus> 
     status.members.iter().find(|member| member.node.as_ref().is_some_and(|node| node.node_id == id))
 }
 
-fn same_digest(status: &v1::GetStatusResponse) -> Result<(u64, String), String> {
+fn check_same_digest(status: &v1::GetStatusResponse) -> Result<CommonState, String> {
     let Some(first) = status.members.first() else { return Err("no members".to_owned()) };
     for member in &status.members {
         let id = member.node.as_ref().map_or(0, |node| node.node_id);
@@ -127,11 +138,11 @@ fn same_digest(status: &v1::GetStatusResponse) -> Result<(u64, String), String> 
         }
     }
 
-    Ok((first.applied_index, hex::encode(&first.state_digest)))
+    Ok(CommonState { index: first.applied_index, digest: hex::encode(&first.state_digest) })
 }
 
-fn unhealthy(status: &v1::GetStatusResponse, running: &[u64]) -> Option<String> {
-    if status.leader_id == 0 {
+fn find_health_problem(status: &v1::GetStatusResponse, running: &[u64]) -> Option<String> {
+    if status.leader_id == NO_LEADER {
         return Some("there is no leader".to_owned());
     }
 
@@ -164,20 +175,27 @@ where
 {
     let deadline = Instant::now().checked_add(limit);
     loop {
-        let last = match poll().await {
+        let last_reason = match poll().await {
             Ok(value) => return Ok(value),
             Err(reason) => reason,
         };
 
         if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
-            return Err(timeout(condition.to_owned(), limit, last));
+            return Err(timeout(condition.to_owned(), limit, last_reason));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Sends a plain HTTP/1.1 GET request and returns the status and the body.
-pub async fn http_get(address: &str, path: &str) -> std::io::Result<(u16, String)> {
+/// The response to [`http_get`].
+#[derive(Debug)]
+pub struct HttpResponse {
+    pub status: u16,
+    pub body: String,
+}
+
+/// Sends a plain HTTP/1.1 GET request.
+pub async fn http_get(address: &str, path: &str) -> std::io::Result<HttpResponse> {
     let get = async {
         let mut stream = TcpStream::connect(address).await?;
         let request =
@@ -196,7 +214,7 @@ pub async fn http_get(address: &str, path: &str) -> std::io::Result<(u16, String
     let status = text.split(' ').nth(1).and_then(|status| status.parse().ok());
     let body = text.split_once("\r\n\r\n").map(|(_, body)| body.to_owned());
     match (status, body) {
-        (Some(status), Some(body)) => Ok((status, body)),
+        (Some(status), Some(body)) => Ok(HttpResponse { status, body }),
         _ => Err(std::io::Error::from(std::io::ErrorKind::InvalidData)),
     }
 }

@@ -70,7 +70,7 @@ pub enum LocalError {
         last: String,
     },
     /// An awaited condition of the local cluster did not hold before its deadline.
-    #[error("{condition}: timed out after {waited:?}{}", because(last))]
+    #[error("{condition}: timed out after {waited:?}{}", format_reason(last))]
     Timeout {
         /// Description of the condition that was awaited.
         condition: String,
@@ -94,6 +94,6 @@ pub enum LocalError {
     Client(#[from] ClientError),
 }
 
-fn because(last: &str) -> String {
+fn format_reason(last: &str) -> String {
     if last.is_empty() { String::new() } else { format!(" ({last})") }
 }

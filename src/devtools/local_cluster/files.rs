@@ -39,7 +39,8 @@ pub struct NodePorts {
     pub peer: u16,
     /// The port for metrics and health checks.
     pub http: u16,
-    /// The port for network unlock. In a cluster of version 0.2.0 it is 0, which is any free port.
+    /// The port for network unlock. A description written by version 0.2.0 lacks this field. It is
+    /// then 0, which makes the server listen on any free port.
     #[serde(default)]
     pub unlock: u16,
 }
@@ -79,11 +80,12 @@ impl Description {
             Err(error) => return Err(io(path)(error)),
         };
 
-        let bad = |problem: String| LocalError::Description { path: path.to_owned(), problem };
+        let description_error =
+            |problem: String| LocalError::Description { path: path.to_owned(), problem };
         let description: Self =
-            serde_json::from_slice(&text).map_err(|error| bad(error.to_string()))?;
+            serde_json::from_slice(&text).map_err(|error| description_error(error.to_string()))?;
         if description.format != FORMAT {
-            return Err(bad(format!(
+            return Err(description_error(format!(
                 "has format {}, this program knows {FORMAT}",
                 description.format
             )));
@@ -128,7 +130,8 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), LocalErr
     let temporary = parent.join(format!(".{name}.tmp"));
 
     let mut file = File::create(&temporary).map_err(io(&temporary))?;
-    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(io(&temporary))?;
+    file.write_all(bytes).map_err(io(&temporary))?;
+    file.sync_all().map_err(io(&temporary))?;
     std::fs::rename(&temporary, path).map_err(io(path))?;
     File::open(parent).and_then(|dir| dir.sync_all()).map_err(io(parent))
 }
@@ -149,18 +152,21 @@ pub(super) fn open_log(path: &Path) -> Result<File, LocalError> {
 
 /// Returns at most the last `lines` lines of a file, or an empty string if it cannot be read.
 pub(super) fn last_lines(path: &Path, lines: usize) -> String {
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|mut file| {
-        let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
-        file.take(TAIL_BYTES).read_to_end(&mut bytes)
-    });
-    if read.is_err() {
-        return String::new();
-    }
+    let Ok(bytes) = read_tail(path) else { return String::new() };
 
     let text = String::from_utf8_lossy(&bytes);
     let tail: Vec<_> = text.lines().collect();
     let skip = tail.len().saturating_sub(lines);
     tail.into_iter().skip(skip).map(|line| format!("    {line}")).collect::<Vec<_>>().join("\n")
+}
+
+/// Reads at most the last [`TAIL_BYTES`] bytes of a file.
+fn read_tail(path: &Path) -> std::io::Result<Vec<u8>> {
+    let mut file = File::open(path)?;
+    let length = file.metadata()?.len();
+    file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
+
+    let mut bytes = Vec::new();
+    file.take(TAIL_BYTES).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }

@@ -27,35 +27,44 @@ impl LocalCluster {
         clock: SharedClock,
         work: impl AsyncFnOnce(&Self) -> Result<(), E>,
     ) -> Result<(), E> {
-        self.nodes.iter().try_for_each(|node| ports::check(node.ports()))?;
+        for node in &self.nodes {
+            ports::check(node.ports())?;
+        }
         let ids: Vec<u64> = self.nodes.iter().map(LocalNode::id).collect();
         let configs: Vec<PathBuf> = self.nodes.iter().map(LocalNode::config_path).collect();
 
-        // Dropping the sender stops the servers, also if this future is cancelled.
+        // The servers stop when `running` is dropped: either below, after the work, or when this
+        // future is cancelled.
         let (running, stop) = watch::channel(());
-        // Dropping the servers' own runtime ends all their tasks, which releases their ports and
-        // data directories for the processes that start next.
-        let servers = tokio::task::spawn_blocking(move || {
+        // The servers get a runtime of their own, because dropping a runtime ends all its tasks.
+        // That releases the ports and data directories for the server processes that start next.
+        let server_thread = tokio::task::spawn_blocking(move || {
             let servers = configs.into_iter().map(|config| serve(config, &clock, stop.clone()));
             Runtime::new()?.block_on(try_join_all(servers))
         });
         let servers = async {
-            let ended = servers.await.unwrap_or_else(|error| Err(error.into()));
-            ended.map_err(|error| LocalError::InProcess(with_causes(error.as_ref())))
+            server_thread
+                .await
+                .unwrap_or_else(|error| Err(error.into()))
+                .map_err(|error| LocalError::InProcess(with_causes(error.as_ref())))
         };
 
         let client = async {
-            let worked = async {
+            let result = async {
                 self.ensure_initialised().await?;
                 self.wait_for_members(&ids, START_TIMEOUT).await?;
                 work(self).await
-            };
-            let worked = worked.await;
+            }
+            .await;
             drop(running);
-            Ok(worked)
+
+            // The result is wrapped in `Ok`, so that `try_join!` waits for the servers to stop even
+            // if the work has failed.
+            Ok(result)
         };
 
-        tokio::try_join!(servers, client)?.1
+        let (_, result) = tokio::try_join!(servers, client)?;
+        result
     }
 }
 
@@ -71,7 +80,7 @@ async fn serve(
     let consensus = Handle::current();
     let clock = Arc::clone(clock);
 
-    match serve_node(
+    let outcome = serve_node(
         config,
         credentials,
         None,
@@ -80,8 +89,8 @@ async fn serve(
         clock,
         Box::pin(stop),
     )
-    .await?
-    {
+    .await?;
+    match outcome {
         Outcome::Stopped => Ok(()),
         Outcome::Fenced => Err("the server is fenced".into()),
         Outcome::Failed(reason) => Err(reason.into()),

@@ -31,7 +31,7 @@ impl LocalCluster {
 
         loop {
             node.check_running()?;
-            if http_get(&address, "/livez").await.is_ok_and(|(status, _)| status == 200) {
+            if http_get(&address, "/livez").await.is_ok_and(|response| response.status == 200) {
                 return Ok(());
             }
 
@@ -63,7 +63,8 @@ impl LocalCluster {
             node.spawn(&binary)?;
         }
 
-        for id in self.nodes.iter().map(LocalNode::id).collect::<Vec<_>>() {
+        let ids: Vec<_> = self.nodes.iter().map(LocalNode::id).collect();
+        for id in ids {
             self.wait_live(id).await?;
         }
         Ok(())
@@ -77,12 +78,14 @@ impl LocalCluster {
         }
 
         let signer = self.pki.signer(ago(self.backdate_ms))?;
-        let nodes = self.nodes.iter().map(|node| self.spec(node.id()));
-        let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
+        let nodes =
+            self.nodes.iter().map(|node| self.spec(node.id())).collect::<Result<Vec<_>, _>>()?;
         let client = self.administrator()?;
         let admin = administrator()?;
 
-        let initialised = wait_for("the servers reach each other", START_TIMEOUT, || async {
+        // The outer `Err` makes `wait_for` try again. `Ok(Err(..))` is a failure that ends the
+        // wait.
+        wait_for("the servers reach each other", START_TIMEOUT, || async {
             match client.init_cluster(nodes.clone(), &admin, &signer).await {
                 Ok(_) => Ok(Ok(())),
                 // An earlier start initialised the cluster, but was killed before it recorded that.
@@ -94,11 +97,12 @@ impl LocalCluster {
                 Err(error) if error.has_reason(ErrorReason::NodeNotReady) => Err(error.to_string()),
                 Err(error) => Ok(Err(error)),
             }
-        });
-        initialised.await??;
+        })
+        .await??;
 
         if !self.settings.is_empty() {
-            // A server that has not been unsealed yet applies the secrets a moment later.
+            // The problems that the servers report are ignored. A server that is still sealed
+            // cannot apply secret settings yet, but does so a moment later.
             self.set_settings(&self.settings).await?;
         }
 
@@ -125,13 +129,17 @@ impl LocalCluster {
 
     /// Stops all running nodes concurrently.
     pub async fn stop(&mut self) -> Result<(), LocalError> {
+        // Every node is asked to stop and is awaited, even after an error. The first error is
+        // returned.
         let mut result = Ok(());
         for node in &self.nodes {
-            result = result.and(node.request_stop());
+            let request = node.request_stop();
+            result = result.and(request);
         }
 
         for node in &mut self.nodes {
-            result = result.and(node.wait_stopped().await);
+            let shutdown = node.wait_stopped().await;
+            result = result.and(shutdown);
         }
         result
     }

@@ -15,8 +15,11 @@ impl LocalCluster {
             let address = format!("127.0.0.1:{port}");
 
             let path = node.config_path();
-            let config = std::fs::read_to_string(&path).map_err(io(&path))?;
-            let config = format!("{key} = \"{address}\"\n{config}");
+            let old_config = std::fs::read_to_string(&path).map_err(io(&path))?;
+
+            // The key is prepended, because top-level keys in TOML must come before the first
+            // table.
+            let config = format!("{key} = \"{address}\"\n{old_config}");
             write_atomically(&path, config.as_bytes())?;
 
             addresses.push(address);

@@ -68,14 +68,14 @@ impl LocalNode {
         std::fs::create_dir_all(&self.dir).map_err(io(&self.dir))?;
 
         let mut tls = toml::Table::new();
-        let mut put = |name: &str, path: &Path| {
+        let mut insert_path = |name: &str, path: &Path| {
             tls.insert(name.to_owned(), path.display().to_string().into());
         };
-        put("node_ca", &pki.ca_path(CaKind::Node));
-        put("agent_ca", &pki.ca_path(CaKind::Agent));
-        put("operator_ca", &pki.ca_path(CaKind::Operator));
-        put("cert", &identity.certificate);
-        put("key", &identity.private_key);
+        insert_path("node_ca", &pki.ca_path(CaKind::Node));
+        insert_path("agent_ca", &pki.ca_path(CaKind::Agent));
+        insert_path("operator_ca", &pki.ca_path(CaKind::Operator));
+        insert_path("cert", &identity.certificate);
+        insert_path("key", &identity.private_key);
 
         let mut config = toml::Table::new();
         let id = i64::try_from(self.ports.id).unwrap_or(i64::MAX);
@@ -108,8 +108,8 @@ impl LocalNode {
         write_atomically(&self.config_path(), config.to_string().as_bytes())
     }
 
-    /// Starts the server process. It watches its standard input, so it exits whenever this process
-    /// does, for whatever reason.
+    /// Starts the server process. The server exits when its standard input is closed, so it ends
+    /// whenever this process ends, for whatever reason.
     pub(super) fn spawn(&mut self, binary: &Path) -> Result<(), LocalError> {
         let log = open_log(&self.log_path())?;
         let mut command = Command::new(binary);
@@ -127,7 +127,8 @@ impl LocalNode {
         // Use a separate process group, so that Ctrl-C reaches only this process, which then stops
         // the servers cleanly.
         command.process_group(0).kill_on_drop(true);
-        self.child = Some(command.spawn().map_err(io(binary))?);
+        let child = command.spawn().map_err(io(binary))?;
+        self.child = Some(child);
         Ok(())
     }
 
@@ -142,10 +143,12 @@ impl LocalNode {
     /// Sends SIGTERM to the process, without waiting for it to exit.
     pub(super) fn request_stop(&self) -> Result<(), LocalError> {
         let pid = self.pid().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
-        match pid.map(|pid| kill_process(pid, Signal::TERM)) {
+        let Some(pid) = pid else { return Ok(()) };
+
+        match kill_process(pid, Signal::TERM) {
             // ESRCH means that the process has already exited.
-            None | Some(Ok(()) | Err(rustix::io::Errno::SRCH)) => Ok(()),
-            Some(Err(errno)) => Err(io(&self.dir)(errno.into())),
+            Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
+            Err(errno) => Err(io(&self.dir)(errno.into())),
         }
     }
 
@@ -158,10 +161,11 @@ impl LocalNode {
         // request.
         match tokio::time::timeout(STOP_TIMEOUT, wait_keeping_stdin(&mut child)).await {
             Ok(Ok(status)) if status.success() => Ok(()),
-            // The server had only just started. It installs its signal handler before it opens the
-            // data directory.
+            // SIGTERM killed the server before it had installed its signal handler. That counts as
+            // a clean stop, because the server opens its data directory only after installing the
+            // handler.
             Ok(Ok(status)) if status.signal() == Some(Signal::TERM.as_raw()) => Ok(()),
-            Ok(Ok(status)) => Err(self.ended(&status.to_string())),
+            Ok(Ok(status)) => Err(self.exit_error(&status.to_string())),
             Ok(Err(error)) => Err(io(&self.dir)(error)),
             Err(_) => {
                 child.kill().await.map_err(io(&self.dir))?;
@@ -177,7 +181,7 @@ impl LocalNode {
             Ok(None) => Ok(()),
             Ok(Some(status)) => {
                 self.child = None;
-                Err(self.ended(&status.to_string()))
+                Err(self.exit_error(&status.to_string()))
             }
             Err(error) => Err(io(&self.dir)(error)),
         }
@@ -200,7 +204,7 @@ impl LocalNode {
         }
     }
 
-    fn ended(&self, status: &str) -> LocalError {
+    fn exit_error(&self, status: &str) -> LocalError {
         LocalError::Exited {
             node: self.id(),
             status: status.to_owned(),

@@ -31,51 +31,57 @@ pub(crate) fn claim(port: u16) -> Option<Claim> {
 /// Reserves the ports of an earlier run's nodes where possible. A port that is in use is detected
 /// when its node starts.
 pub(super) fn claim_all(nodes: &[NodePorts]) -> Vec<Claim> {
-    let ports = nodes.iter().flat_map(|node| [node.client, node.peer, node.http, node.unlock]);
-    ports.filter_map(claim).collect()
+    nodes
+        .iter()
+        .flat_map(|node| [node.client, node.peer, node.http, node.unlock])
+        .filter_map(claim)
+        .collect()
 }
 
-fn is_free(port: u16) -> Option<TcpListener> {
+fn try_bind(port: u16) -> Option<TcpListener> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()
 }
 
 /// Returns a free port and its reservation.
 pub fn choose_one() -> Result<(u16, Claim), LocalError> {
-    let chosen = (0..MAX_ATTEMPTS).find_map(|_| {
+    for _ in 0..MAX_ATTEMPTS {
         let port = rand::rng().random_range(PORT_RANGE);
-        Some((port, claim(port).filter(|_| is_free(port).is_some())?))
-    });
-    chosen.ok_or(LocalError::NoPorts)
+        if let Some(claim) = claim(port)
+            && try_bind(port).is_some()
+        {
+            return Ok((port, claim));
+        }
+    }
+
+    Err(LocalError::NoPorts)
 }
 
 /// Returns four free ports for each node, and their reservations.
 pub(super) fn choose(nodes: &[u64]) -> Result<(Vec<NodePorts>, Vec<Claim>), LocalError> {
     let mut claims = Vec::new();
-    let mut take = || {
-        let (port, claim) = choose_one()?;
-        claims.push(claim);
-        Ok::<_, LocalError>(port)
-    };
+    let mut ports = Vec::new();
+    for &id in nodes {
+        let client = reserve(&mut claims)?;
+        let peer = reserve(&mut claims)?;
+        let http = reserve(&mut claims)?;
+        let unlock = reserve(&mut claims)?;
+        ports.push(NodePorts { id, client, peer, http, unlock });
+    }
 
-    let ports = nodes
-        .iter()
-        .map(|id| {
-            Ok(NodePorts {
-                id: *id,
-                client: take()?,
-                peer: take()?,
-                http: take()?,
-                unlock: take()?,
-            })
-        })
-        .collect::<Result<Vec<_>, LocalError>>()?;
     Ok((ports, claims))
+}
+
+/// Returns a free port, and adds its reservation to `claims`.
+fn reserve(claims: &mut Vec<Claim>) -> Result<u16, LocalError> {
+    let (port, claim) = choose_one()?;
+    claims.push(claim);
+    Ok(port)
 }
 
 /// Checks that no process listens on a node's ports.
 pub(super) fn check(node: &NodePorts) -> Result<(), LocalError> {
     for port in [node.client, node.peer, node.http] {
-        if is_free(port).is_none() {
+        if try_bind(port).is_none() {
             return Err(LocalError::PortTaken { node: node.id, port });
         }
     }
@@ -99,7 +105,7 @@ mod tests {
     #[test]
     fn reserved_port_is_not_reused_while_its_server_is_down() {
         let (ports, claims) = choose(&[7]).unwrap();
-        assert!(is_free(ports[0].peer).is_some(), "nobody listens");
+        assert!(try_bind(ports[0].peer).is_some(), "nobody listens");
         assert!(claim(ports[0].peer).is_none());
 
         drop(claims);

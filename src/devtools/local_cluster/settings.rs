@@ -16,15 +16,17 @@ pub(super) fn split_off(config: &mut toml::Table) -> toml::Table {
     let mut settings = toml::Table::new();
     for (name, section) in config.iter_mut() {
         let Some(section) = section.as_table_mut() else { continue };
-        let is_moved = |(key, _): &(String, _)| is_replicated(&format!("{name}.{key}"));
-        let (moved, kept): (toml::Table, _) =
-            std::mem::take(section).into_iter().partition(is_moved);
-        *section = kept;
-        if !moved.is_empty() {
-            settings.insert(name.clone(), moved.into());
+        let (replicated_entries, local_entries): (toml::Table, toml::Table) =
+            std::mem::take(section)
+                .into_iter()
+                .partition(|(key, _)| is_replicated(&format!("{name}.{key}")));
+        *section = local_entries;
+        if !replicated_entries.is_empty() {
+            settings.insert(name.clone(), replicated_entries.into());
         }
     }
 
+    // Remove the sections that are now empty.
     config.retain(|_, section| section.as_table().is_none_or(|section| !section.is_empty()));
     settings
 }
@@ -35,7 +37,8 @@ impl LocalCluster {
     pub async fn set_settings(&self, settings: &toml::Table) -> Result<Vec<String>, LocalError> {
         let changes = assignments(settings, Path::new("")).map_err(ClientError::from)?;
         let client = self.administrator()?;
-        let changed = client.set_settings(&changes, false).await?;
-        Ok(client.wait_for_settings(changed.revision, START_TIMEOUT).await?)
+        let dry_run = false;
+        let response = client.set_settings(&changes, dry_run).await?;
+        Ok(client.wait_for_settings(response.revision, START_TIMEOUT).await?)
     }
 }
