@@ -20,6 +20,9 @@ use crate::backup_file::{
 };
 use crate::missing::{EvidenceArgs, Missing};
 
+/// The node id in the manifest of a backup that was signed with the root key, and not by a node.
+pub(crate) const NO_NODE: u64 = 0;
+
 /// Subcommands of `holdfast backup`, except those for disaster recovery.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BackupCommand {
@@ -79,7 +82,7 @@ async fn create(context: &Context, to: &Path) -> CommandResult {
         return write_to_stdout(context).await;
     }
 
-    let (place, given_name) = place(to).await?;
+    let (place, given_name) = open_destination(to).await?;
     let backup =
         context.connection.client()?.create_backup(snapshot_progress(context.printer)).await?;
     let manifest = backup.manifest.clone();
@@ -90,7 +93,7 @@ async fn create(context: &Context, to: &Path) -> CommandResult {
             .ok_or_else(|| CliError::failed("the backup's manifest is malformed"))?
             .to_string(),
     };
-    place.put(&name, received(context, backup)).await?;
+    place.put(&name, receive_chunks(context, backup)).await?;
 
     let in_directory = if to.ends_with(&name) { None } else { Some(to.join(&name)) };
     context.printer.print(&CreatedView {
@@ -107,18 +110,18 @@ async fn write_to_stdout(context: &Context) -> CommandResult {
     let backup =
         context.connection.client()?.create_backup(snapshot_progress(context.printer)).await?;
 
-    let failed = |error| CliError::failed(format!("standard output: {error}"));
-    let mut chunks = std::pin::pin!(received(context, backup));
+    let stdout_error = |error| CliError::failed(format!("standard output: {error}"));
+    let mut chunks = std::pin::pin!(receive_chunks(context, backup));
     while let Some(chunk) = chunks.try_next().await? {
-        std::io::stdout().write_all(&chunk).map_err(failed)?;
+        std::io::stdout().write_all(&chunk).map_err(stdout_error)?;
     }
 
-    std::io::stdout().flush().map_err(failed)?;
+    std::io::stdout().flush().map_err(stdout_error)?;
     Ok(Exit::Ok)
 }
 
 /// Parses `--to` into the backup location and, if one is given, the file name.
-async fn place(to: &Path) -> Result<(BackupLocation, Option<String>), CliError> {
+async fn open_destination(to: &Path) -> Result<(BackupLocation, Option<String>), CliError> {
     let text = to.to_string_lossy();
     if text.starts_with("s3://") || is_directory(&text).await? {
         return Ok((BackupLocation::open(&text).await?, None));
@@ -132,7 +135,7 @@ async fn place(to: &Path) -> Result<(BackupLocation, Option<String>), CliError> 
 }
 
 /// Returns the backup data from the server as a stream, and prints progress periodically.
-fn received(
+fn receive_chunks(
     context: &Context,
     backup: IncomingBackup,
 ) -> impl Stream<Item = Result<Bytes, CliError>> {
@@ -147,17 +150,7 @@ fn received(
 async fn list(context: &Context, place: &str) -> CommandResult {
     let backups = BackupLocation::open(place).await?.list().await?;
 
-    let row = |backup: &ListedBackup| KeptView {
-        name: backup.name.to_string(),
-        cluster_id: backup.name.cluster.to_string(),
-        node_id: backup.name.node.get(),
-        taken_at_ms: backup.name.taken_at.as_millis(),
-        size_bytes: backup.bytes,
-        root_key_id: backup.name.root_key.to_string(),
-        verified: backup.verified,
-        in_future: is_in_future(backup.name.taken_at, SystemClock.now()),
-    };
-    context.printer.print(&ListView { backups: backups.iter().map(row).collect() })?;
+    context.printer.print(&ListView { backups: backups.iter().map(KeptView::new).collect() })?;
 
     if backups.is_empty() {
         return Err(CliError::new(
@@ -175,10 +168,12 @@ async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
 
     let manifest = file.header.manifest();
     let view = trial.restoring.state_store();
-    let unreadable = |error| CliError::failed(format!("{}: {error}", args.file));
-    let meta = StateMeta::load(view).map_err(unreadable)?;
-    let keyring = query::keyring(view).map_err(unreadable)?;
-    let newest = keyring.and_then(|keyring| keyring.epochs.last().map(|last| last.epoch.get()));
+    let unreadable_error = |error| CliError::failed(format!("{}: {error}", args.file));
+    let meta = StateMeta::load(view).map_err(unreadable_error)?;
+    let keyring = query::keyring(view).map_err(unreadable_error)?;
+    let newest_epoch = keyring
+        .and_then(|keyring| keyring.epochs.last().map(|last| last.epoch.get()))
+        .unwrap_or_default();
 
     let missing =
         args.evidence.check_against(view, file.header.cluster(), || pinned_ca(context))?;
@@ -189,15 +184,15 @@ async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
     context.printer.print(&VerifiedView {
         cluster_id: manifest.cluster_id.clone(),
         created_at_ms: manifest.created_at_ms,
-        signed_by: Some(manifest.node_id).filter(|node| *node != 0),
+        signed_by: Some(manifest.node_id).filter(|node| *node != NO_NODE),
         root_key_id: manifest.root_key_id.clone(),
-        log_index: meta.position.map_or(0, |at| at.index),
+        log_index: meta.position.map_or(0, |position| position.index),
         newest_command_ms: meta.time.as_millis(),
         records: meta.records,
         audit_records: meta.audit.sequence - meta.audit_start().sequence,
         archived_sequence: meta.audit_start().sequence,
         audit_hash: hex::encode(meta.audit.hash),
-        newest_epoch: newest.unwrap_or_default(),
+        newest_epoch,
         decrypted: trial.keys,
         missing,
     })?;
@@ -240,8 +235,24 @@ struct KeptView {
     size_bytes: u64,
     root_key_id: String,
     verified: bool,
-    /// Whether the name is dated in the future, so that it is wrong or forged.
+    /// Whether the time in the name lies in the future, which means that the name is wrong or
+    /// forged.
     in_future: bool,
+}
+
+impl KeptView {
+    fn new(backup: &ListedBackup) -> Self {
+        Self {
+            name: backup.name.to_string(),
+            cluster_id: backup.name.cluster.to_string(),
+            node_id: backup.name.node.get(),
+            taken_at_ms: backup.name.taken_at.as_millis(),
+            size_bytes: backup.bytes,
+            root_key_id: backup.name.root_key.to_string(),
+            verified: backup.verified,
+            in_future: is_in_future(backup.name.taken_at, SystemClock.now()),
+        }
+    }
 }
 
 impl Show for ListView {
@@ -266,7 +277,8 @@ impl Show for ListView {
 struct VerifiedView {
     cluster_id: String,
     created_at_ms: u64,
-    /// The node that signed; `None` if `backup from-data-dir` did, with the root key.
+    /// The node that signed the backup; `None` if `backup from-data-dir` signed it with the root
+    /// key.
     signed_by: Option<u64>,
     root_key_id: String,
     log_index: u64,
@@ -284,10 +296,10 @@ struct VerifiedView {
 
 impl Show for VerifiedView {
     fn text_output(&self) -> TextOutput {
-        let signer = self.signed_by.map_or_else(
-            || "the holder of the root key, with `holdfast backup from-data-dir`".to_owned(),
-            |node| format!("node {node}"),
-        );
+        let signer = match self.signed_by {
+            Some(node) => format!("node {node}"),
+            None => "the holder of the root key, with `holdfast backup from-data-dir`".to_owned(),
+        };
 
         let output = TextOutput::new().line("the backup is authentic and intact").key_values([
             ("cluster", self.cluster_id.clone()),
@@ -302,8 +314,8 @@ impl Show for VerifiedView {
             ("decrypted", self.decrypted.summary()),
         ]);
 
-        let output = self.decrypted.add_warning(output);
-        self.missing
-            .add_to(output.lines(holdfast_client::views::archived_notice(self.archived_sequence)))
+        let archived_notice = holdfast_client::views::archived_notice(self.archived_sequence);
+        let output = self.decrypted.add_warning(output).lines(archived_notice);
+        self.missing.add_to(output)
     }
 }

@@ -48,7 +48,8 @@ impl RootKeyArgs {
         self.key_file.is_some() || !self.share_files.is_empty()
     }
 
-    /// Loads the root key from its file, or combines it from shares. `needed` appears in messages.
+    /// Loads the root key from its file, or combines it from shares. `needed` is only shown in
+    /// messages; it is not compared with the loaded key.
     pub(crate) fn load(&self, context: &Context, needed: RootKeyId) -> Result<RootKey, CliError> {
         if let Some(path) = &self.key_file {
             return crate::custody::offline_copy::read(path);
@@ -63,7 +64,8 @@ impl RootKeyArgs {
             context.printer.progress(message);
         }
 
-        combine_shares(context, &self.share_files, "the root key").map(|(root, _)| root)
+        let (root, _) = combine_shares(context, &self.share_files, "the root key")?;
+        Ok(root)
     }
 }
 
@@ -101,7 +103,7 @@ struct InvalidKeysView {
 }
 
 impl KeysView {
-    /// Returns how many keys were decrypted, and of how many.
+    /// Returns the number of decrypted keys and the total number of keys, as in `9 of 10 keys`.
     pub(crate) fn summary(&self) -> String {
         let invalid: u64 = self.devices_with_invalid_keys.iter().map(|device| device.keys).sum();
         format!("{} of {} keys", self.keys_opened, self.keys_opened + invalid)
@@ -114,18 +116,23 @@ impl KeysView {
             return output;
         }
 
-        let named = devices.iter().take(MAX_NAMED).map(|device| {
+        let device_lines = devices.iter().take(MAX_NAMED).map(|device| {
             format!("  {} ({}): {} keys", device.host_name, device.device_id, device.keys)
         });
-        let more = devices.len().saturating_sub(MAX_NAMED);
-        output
+        let output = output
             .line(
                 "WARNING: keys of these devices were already undecryptable when the cluster \
                  received them. The backup is not at fault. Check the agents, and run `holdfast \
                  device rotate`:",
             )
-            .lines(named)
-            .lines((more > 0).then(|| format!("  and {more} more, which `-o json` lists")))
+            .lines(device_lines);
+
+        let omitted_count = devices.len().saturating_sub(MAX_NAMED);
+        if omitted_count == 0 {
+            return output;
+        }
+
+        output.line(format!("  and {omitted_count} more, which `-o json` lists"))
     }
 }
 
@@ -136,14 +143,21 @@ impl BackupFile {
     /// Opens a file or `s3://BUCKET/PREFIX/NAME`, and reads its header.
     pub(crate) async fn open(printer: Printer, source: &str) -> Result<Self, CliError> {
         let opened = open_backup(source).await?;
-        let header = BackupHeader::read(&mut &opened.file);
-        let header = header.map_err(|error| CliError::failed(format!("{source}: {error}")))?;
+        let header = BackupHeader::read(&mut &opened.file)
+            .map_err(|error| CliError::failed(format!("{source}: {error}")))?;
         let file = Self { source: source.to_owned(), opened, header, printer };
 
-        // An attacker who can write to the location could give an old backup a recent name.
-        let actual = file.name()?;
-        if file.opened.name().parse::<BackupName>().is_ok_and(|stated| stated != actual) {
-            let message = format!("{source}: it is another backup than its name states: {actual}");
+        // An attacker who can write to the location could give an old backup a recent name. If the
+        // file's name has the form of a backup name, it must therefore match the manifest.
+        let actual_name = file.name()?;
+        if file
+            .opened
+            .name()
+            .parse::<BackupName>()
+            .is_ok_and(|stated_name| stated_name != actual_name)
+        {
+            let message =
+                format!("{source}: it is another backup than its name states: {actual_name}");
             return Err(CliError::failed(message));
         }
 
@@ -160,8 +174,8 @@ impl BackupFile {
     pub(crate) fn content(&self, root: &RootKey) -> Result<impl Read, CliError> {
         let mut file = &self.opened.file;
         file.rewind().map_err(|error| self.failed(&error))?;
-        let content = BackupHeader::read(&mut file).and_then(|_| self.header.open(root, file));
-        content.map_err(|error| self.failed(&error))
+        BackupHeader::read(&mut file).map_err(|error| self.failed(&error))?;
+        self.header.open(root, file).map_err(|error| self.failed(&error))
     }
 
     /// Verifies the backup's signature, and then decrypts it into the target's data directory.
@@ -192,33 +206,35 @@ impl BackupFile {
 
         let mut meter =
             ProgressMeter::start(self.printer, "verifying", Unit::Items("audit records"));
-        let chain = check_chain(&restoring, &mut |done, total| meter.update(done, total));
-        chain.map_err(|error| self.failed(&error))?;
+        check_chain(&restoring, &mut |done, total| meter.update(done, total))
+            .map_err(|error| self.failed(&error))?;
 
         let mut meter = ProgressMeter::start(self.printer, "decrypting", Unit::Items("keys"));
-        let checked = check_keys(&restoring, root, &mut |done, total| meter.update(done, total));
-        let checked = checked.map_err(|error| self.failed(&error))?;
+        let key_check = check_keys(&restoring, root, &mut |done, total| meter.update(done, total))
+            .map_err(|error| self.failed(&error))?;
 
-        let mut damaged = checked.damaged();
-        if !damaged.is_empty() {
+        let mut damaged_keys = key_check.damaged();
+        if !damaged_keys.is_empty() {
             let source = &self.source;
-            let count = damaged.len();
-            damaged.truncate(MAX_NAMED);
+            let count = damaged_keys.len();
+            damaged_keys.truncate(MAX_NAMED);
             return Err(CliError::failed(format!(
                 "{source}: {count} keys can't be decrypted, such as {}",
-                damaged.join(", ")
+                damaged_keys.join(", ")
             )));
         }
 
-        let devices = checked.faulty_devices(restoring.state_store());
-        let devices = devices.map_err(|error| self.failed(&error))?.into_iter();
-        let devices = devices.map(|device| InvalidKeysView {
-            host_name: device.host_name,
-            device_id: device.id.to_string(),
-            keys: device.keys as u64,
-        });
-        let keys =
-            KeysView { keys_opened: checked.opened, devices_with_invalid_keys: devices.collect() };
+        let devices_with_invalid_keys = key_check
+            .faulty_devices(restoring.state_store())
+            .map_err(|error| self.failed(&error))?
+            .into_iter()
+            .map(|device| InvalidKeysView {
+                host_name: device.host_name,
+                device_id: device.id.to_string(),
+                keys: device.keys as u64,
+            })
+            .collect();
+        let keys = KeysView { keys_opened: key_check.opened, devices_with_invalid_keys };
 
         Ok(TrialRestore { restoring, keys, work })
     }
@@ -229,7 +245,7 @@ impl BackupFile {
 }
 
 /// A cluster's backups in a directory or under an S3 prefix. Anyone who can write there can add a
-/// file with any name, so a name alone does not make a file the newest backup.
+/// file with any name, so the file with the newest name is only a candidate for the newest backup.
 pub(crate) struct Candidates {
     location: BackupLocation,
     /// The directory or URL, without a trailing slash.
@@ -243,11 +259,13 @@ impl Candidates {
     pub(crate) async fn list(location: &str, cluster: ClusterId) -> Result<Self, CliError> {
         let path = location.trim_end_matches('/').to_owned();
         let location = BackupLocation::open(if path.is_empty() { "/" } else { &path }).await?;
-        Ok(Self { names: location.names(cluster).await?, location, path })
+        let names = location.names(cluster).await?;
+        Ok(Self { location, path, names })
     }
 
-    /// Returns the path or URL and the unverified header of the newest remaining backup. Files that
-    /// are dated in the future, or are not what their name states, are skipped with a warning.
+    /// Returns the path or URL and the unverified header of the newest remaining backup. A file is
+    /// skipped with a warning if it is dated in the future, or if its header does not match its
+    /// name.
     pub(crate) async fn next(
         &mut self,
         context: &Context,
@@ -259,7 +277,7 @@ impl Candidates {
                 continue;
             }
 
-            match self.location.header(&name).await? {
+            match self.location.read_header(&name).await? {
                 Ok(header) => return Ok(Some((source, header))),
                 Err(error) => warn_skipped(context, &source, &error),
             }
@@ -287,19 +305,24 @@ pub(crate) fn warn_skipped(context: &Context, source: &str, reason: &dyn std::fm
     context.printer.progress(format!("WARNING: skipping {source}: {reason}"));
 }
 
-/// Returns `source` if it names one backup, and the cluster's newest one if it names a location.
+/// If `source` names a single backup, returns `source`. If it names a directory or an S3 prefix,
+/// returns the cluster's newest backup in that location.
 pub(crate) async fn choose_backup(
     context: &Context,
     source: &str,
     cluster: ClusterId,
 ) -> Result<String, CliError> {
-    if !source.ends_with('/') && (source.starts_with("s3://") || !is_directory(source).await?) {
+    let is_one_backup =
+        !source.ends_with('/') && (source.starts_with("s3://") || !is_directory(source).await?);
+    if is_one_backup {
         return Ok(source.to_owned());
     }
 
     let mut candidates = Candidates::list(source, cluster).await?;
-    let newest = candidates.next(context).await?;
-    newest.map(|(source, _)| source).ok_or_else(|| candidates.none_left(cluster))
+    match candidates.next(context).await? {
+        Some((newest, _)) => Ok(newest),
+        None => Err(candidates.none_left(cluster)),
+    }
 }
 
 /// Returns whether a path is a directory. Fails if its file system does not respond.
@@ -328,7 +351,9 @@ pub(crate) async fn new_file(path: &Path) -> Result<(BackupLocation, String), Cl
 /// Creates a temporary directory for decrypted state, which no other user can read.
 pub(crate) fn work_directory() -> Result<TempDir, CliError> {
     let private = std::fs::Permissions::from_mode(0o700);
-    let created =
-        tempfile::Builder::new().prefix("holdfast-backup-").permissions(private).tempdir();
-    created.map_err(|error| CliError::failed(format!("TMPDIR: {error}")))
+    tempfile::Builder::new()
+        .prefix("holdfast-backup-")
+        .permissions(private)
+        .tempdir()
+        .map_err(|error| CliError::failed(format!("TMPDIR: {error}")))
 }

@@ -57,7 +57,7 @@ pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> CommandResult {
     }
 
     review.show(printer)?;
-    let root = root_key(context, &client, &args).await?;
+    let root = obtain_root_key(context, &client, &args).await?;
     let mut is_accepted = args.yes;
     while !is_accepted {
         require_yes(
@@ -67,6 +67,8 @@ pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> CommandResult {
             "the restore is not confirmed",
         )?;
 
+        // The list may have changed while the user was reading it. In that case it is shown again,
+        // and must be accepted again.
         let current = Review::read(&client).await?;
         is_accepted = current == review;
         if !is_accepted {
@@ -90,7 +92,7 @@ fn failed(error: impl std::error::Error) -> CliError {
 }
 
 /// Obtains the root key from the given file, from this host's server, or from its shares.
-async fn root_key(
+async fn obtain_root_key(
     context: &Context,
     client: &Client,
     args: &ConfirmArgs,
@@ -99,7 +101,7 @@ async fn root_key(
         return RootKeyCopy::read(path)?.open(&mut args.passphrase.unlocker());
     }
 
-    let status = client.seal_status(true).await?;
+    let status = client.confirmed_seal_status().await?;
     let needed: RootKeyId = status.root_key_id.parse().map_err(failed)?;
     if status.share_set.is_some() || args.root_key.is_given() {
         return args.root_key.load(context, needed);
@@ -115,8 +117,8 @@ async fn root_key(
     })
 }
 
-/// Returns the root key of the server that `path` configures, provided that it is the `needed` one.
-/// The key of another cluster must not leave this host because of a wrong address.
+/// Returns the root key of the server that `path` configures, provided that its id is `needed`.
+/// Without this check, a wrong server address would send this host's root key to another cluster.
 async fn server_root_key(path: &Path, needed: RootKeyId) -> Result<RootKey, CliError> {
     let sources = ConfigSources { config: Some(path.to_owned()), ..ConfigSources::default() };
     let config = sources.load().map_err(|error| CliError::usage(error.to_string()))?;
@@ -136,7 +138,8 @@ struct Review {
     changes: Vec<Change>,
     /// The titles of the changes that have not taken effect yet.
     pending_changes: Vec<String>,
-    /// The administrators. One who was dismissed appears here even without having changed anything.
+    /// All current administrators. The restore may have reinstated a dismissed administrator, who
+    /// appears in this list even if they have changed nothing.
     administrators: Vec<String>,
 }
 
@@ -155,18 +158,22 @@ struct Change {
 impl Review {
     async fn read(client: &Client) -> Result<Self, CliError> {
         let changes = client.changes_since_restore().await?.into_iter().map(Change::from).collect();
-        let pending = client.pending_changes().await?;
-        let pending_changes = pending.into_iter().map(|change| change.title).collect();
-        Ok(Self { changes, pending_changes, administrators: administrators(client).await? })
+        let pending_changes =
+            client.pending_changes().await?.into_iter().map(|change| change.title).collect();
+        let administrators = administrators(client).await?;
+        Ok(Self { changes, pending_changes, administrators })
     }
 
-    /// Shows the changes before the command's result, which must stay the only JSON document.
+    /// Shows the changes. In JSON mode they are printed as progress, because the command's result
+    /// must be the only JSON document in the output.
     fn show(&self, printer: Printer) -> Result<(), CliError> {
         if printer.format() != Format::Json {
             return printer.print(self);
         }
 
-        self.text_output().as_str().lines().for_each(|line| printer.progress(line));
+        for line in self.text_output().as_str().lines() {
+            printer.progress(line);
+        }
         Ok(())
     }
 }
@@ -176,24 +183,27 @@ impl Review {
 async fn administrators(client: &Client) -> Result<Vec<String>, CliError> {
     let is_administrator = |grant: &v1::Grant| grant.role() == v1::Role::Administrator;
     let credentials = client.credentials("").await?;
-    let denied: Vec<_> = credentials
+    let denied_identities: Vec<_> = credentials
         .iter()
         .filter(|credential| credential.denied)
         .flat_map(|credential| &credential.person)
         .collect();
-    let people = credentials
+    let mut administrators: Vec<_> = credentials
         .iter()
         .filter(|credential| {
             credential.grants.iter().any(is_administrator)
-                && !denied.contains(&&credential.identity)
+                && !denied_identities.contains(&&credential.identity)
         })
-        .map(|credential| format!("{} ({})", credential.identity, dash(&credential.name)));
+        .map(|credential| format!("{} ({})", credential.identity, dash(&credential.name)))
+        .collect();
 
-    let grants = client.grants().await?.into_iter().filter(is_administrator);
-    let groups = grants
-        .map(|grant| grant.grantee)
-        .filter(|grantee| grantee.starts_with(Grantee::GROUP_PREFIX));
-    Ok(people.chain(groups).collect())
+    for grant in client.grants().await? {
+        if is_administrator(&grant) && grant.grantee.starts_with(Grantee::GROUP_PREFIX) {
+            administrators.push(grant.grantee);
+        }
+    }
+
+    Ok(administrators)
 }
 
 impl From<AuditRecord> for Change {

@@ -1,5 +1,6 @@
-//! The files that supply the connection options which no flag or variable gives: the user's
-//! `client.toml`, or else the configuration of this host's server.
+//! Connection files, which supply the connection options that no flag or environment variable has
+//! set. The user's `client.toml` is used if it exists, and otherwise the configuration of this
+//! host's server.
 //!
 //! An attacker who can write a connection file chooses the server that receives key shares and the
 //! CA that verifies that server. A connection file is therefore never read from the current
@@ -35,10 +36,11 @@ struct SavedConnection {
 }
 
 impl SavedConnection {
-    /// Returns the `given` options with the saved ones in place of those that are missing. The
-    /// credentials are replaced as a whole, so that a saved key is never paired with a given
-    /// certificate, and a given access token is not accompanied by a saved certificate.
-    fn below(self, given: &ConnectionArgs) -> ConnectionArgs {
+    /// Returns the `given` options, completed with the saved options where a value is missing. The
+    /// saved certificate and key are used only if no credential at all is given. A saved key is
+    /// thus never paired with a given certificate, and a saved certificate never accompanies a
+    /// given access token.
+    fn merge_into(self, given: &ConnectionArgs) -> ConnectionArgs {
         let mut merged = given.clone();
         merged.addr = merged.addr.or(self.addr);
         merged.cacert = merged.cacert.or(self.cacert);
@@ -53,8 +55,9 @@ impl SavedConnection {
 /// Completes the `given` options from the first connection file that exists. `reads_status` is true
 /// for `cluster status`, the one command for which a server's own certificate is enough.
 ///
-/// An unusable file supplies nothing, and fails only the commands that miss a value. It must not
-/// stop a command that needs no connection, such as `backup thaw`.
+/// An unusable file is not an error here: it supplies nothing, and a command fails later only if it
+/// lacks a value. A command that needs no connection, such as `backup thaw`, must work despite an
+/// unusable file.
 pub(crate) fn complete(given: &ConnectionArgs, reads_status: bool) -> ConnectionArgs {
     complete_from(given, reads_status, user_file().as_deref(), &etc("server.toml"))
 }
@@ -65,27 +68,29 @@ fn complete_from(
     user_file: Option<&Path>,
     server_file: &Path,
 ) -> ConnectionArgs {
-    let absent = match user_file {
+    let absence_note = match user_file {
         Some(path) => format!("there is no connection file {}", path.display()),
         None => "there is no home directory for a connection file".to_owned(),
     };
 
     let user = user_file.and_then(|path| Some((path, read_user_file(path).transpose()?)));
-    // No other server accepts this server's certificate.
+    // Only this host's server accepts its own certificate from a client, so that certificate is not
+    // used if another address is given.
     let as_server = reads_status && given.addr.is_none();
-    // This also loads the server's saved addresses, which a user's connection needs as well.
+    // The server's file is read even if the user has a file: reading it also loads the server's
+    // saved addresses, which the user's connection needs too.
     let server = read_server_file(server_file, as_server);
 
     let (saved, status) = match user {
         Some((path, Ok(saved))) => (saved, format!("{} does not set it", path.display())),
         Some((_, Err(reason))) => (SavedConnection::default(), reason),
         None => match server {
-            Ok(saved) => (saved.unwrap_or_default(), absent),
-            Err(reason) => (SavedConnection::default(), format!("{absent}, and {reason}")),
+            Ok(saved) => (saved.unwrap_or_default(), absence_note),
+            Err(reason) => (SavedConnection::default(), format!("{absence_note}, and {reason}")),
         },
     };
 
-    ConnectionArgs { file_status: Some(status), ..saved.below(given) }
+    ConnectionArgs { file_status: Some(status), ..saved.merge_into(given) }
 }
 
 fn user_file() -> Option<PathBuf> {
@@ -93,15 +98,18 @@ fn user_file() -> Option<PathBuf> {
 }
 
 fn user_file_from_env(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
-    let absolute = |name| variable(name).filter(|path| path.is_absolute());
-    let dir = absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")));
-    Some(dir?.join("holdfast/client.toml"))
+    let absolute_path_from = |name| variable(name).filter(|path| path.is_absolute());
+    let dir = match absolute_path_from("XDG_CONFIG_HOME") {
+        Some(dir) => dir,
+        None => absolute_path_from("HOME")?.join(".config"),
+    };
+    Some(dir.join("holdfast/client.toml"))
 }
 
 /// Returns the real path of a file, or `None` if the file does not exist or is in a directory that
 /// is closed to this user. Fails unless only root and this user can change the file and its
 /// directory.
-fn trusted(path: &Path) -> Result<Option<PathBuf>, String> {
+fn resolve_trusted_path(path: &Path) -> Result<Option<PathBuf>, String> {
     let real = match path.canonicalize() {
         Ok(real) => real,
         Err(error)
@@ -114,8 +122,9 @@ fn trusted(path: &Path) -> Result<Option<PathBuf>, String> {
 
     for part in [parent(&real), &real] {
         let metadata = part.metadata().map_err(|error| format!("{}: {error}", part.display()))?;
-        let owners = [0, rustix::process::geteuid().as_raw()];
-        if !owners.contains(&metadata.uid()) || metadata.mode() & 0o022 != 0 {
+        let trusted_owners = [0, rustix::process::geteuid().as_raw()];
+        let is_writable_by_others = metadata.mode() & 0o022 != 0;
+        if !trusted_owners.contains(&metadata.uid()) || is_writable_by_others {
             return Err(format!(
                 "{} is not used, because another user can change {} (correct its owner, or run \
                  chmod go-w)",
@@ -129,40 +138,48 @@ fn trusted(path: &Path) -> Result<Option<PathBuf>, String> {
 }
 
 fn read_user_file(path: &Path) -> Result<Option<SavedConnection>, String> {
-    let Some(path) = trusted(path)? else { return Ok(None) };
+    let Some(path) = resolve_trusted_path(path)? else { return Ok(None) };
     let mut saved: SavedConnection = read_file(&path).map_err(|error| with_causes(&error))?;
 
-    // A relative path must not depend on the current directory.
+    // Relative paths are resolved against the file's directory, so that they do not depend on the
+    // current directory.
     for file in [&mut saved.cacert, &mut saved.cert, &mut saved.key].into_iter().flatten() {
         *file = parent(&path).join(&*file);
     }
     Ok(Some(saved))
 }
 
-/// Returns the connection to this host's server. The caller is the first administrator while the
-/// host has the CAs that `setup server` created. Otherwise it is the server itself if `as_server`
-/// is set.
+/// Returns the options for connecting to this host's server. While the host still has the CAs that
+/// `setup server` created, the options contain the first administrator's certificate. Otherwise
+/// they contain the server's own certificate if `as_server` is set, and no certificate if it is
+/// not.
 fn read_server_file(path: &Path, as_server: bool) -> Result<Option<SavedConnection>, String> {
-    let Some(real) = trusted(path)? else { return Ok(None) };
+    let Some(real) = resolve_trusted_path(path)? else { return Ok(None) };
 
     let sources = ConfigSources { config: Some(real), ..ConfigSources::default() };
-    // The status must be readable on a server whose root key file is the fault.
-    let config = sources.load_without_key_file();
-    let config = config.map_err(|error| format!("{}: {}", path.display(), with_causes(&error)))?;
+    // The root key file is not checked, because `cluster status` must also work when that file is
+    // the problem.
+    let config = sources
+        .load_without_key_file()
+        .map_err(|error| format!("{}: {}", path.display(), with_causes(&error)))?;
 
     let tls = &config.tls;
     if [&tls.node_ca, &tls.cert, &tls.key, &config.data_dir].iter().any(|path| path.is_relative()) {
         return Err(format!("{} is not used, because it has relative paths", path.display()));
     }
 
-    // The status must be readable on a server while the name servers are down.
+    // Load the server's saved addresses, so that `cluster status` also works while the name servers
+    // are down.
     SavedAddresses::load(StdFs, &config.data_dir);
 
-    let credentials = match certificate_in(&parent(path).join("pki")) {
-        Some(cert) => Some((cert.clone(), cert.with_extension("key"))),
-        None => as_server.then(|| (tls.current_cert(&config.data_dir), tls.key.clone())),
+    let (cert, key) = if let Some(cert) = certificate_in(&parent(path).join("pki")) {
+        let key = cert.with_extension("key");
+        (Some(cert), Some(key))
+    } else if as_server {
+        (Some(tls.current_cert(&config.data_dir)), Some(tls.key.clone()))
+    } else {
+        (None, None)
     };
-    let (cert, key) = credentials.unzip();
     let addr = Some(config.client_address.clone());
     let cacert = Some(tls.node_ca.clone());
     Ok(Some(SavedConnection { addr, cacert, cert, key }))
@@ -170,8 +187,8 @@ fn read_server_file(path: &Path, as_server: bool) -> Result<Option<SavedConnecti
 
 /// Runs `holdfast setup client`.
 pub(crate) fn save(context: &Context) -> CommandResult {
-    let no_home = || CliError::usage("set HOME or XDG_CONFIG_HOME to an absolute path");
-    let path = user_file().ok_or_else(no_home)?;
+    let path = user_file()
+        .ok_or_else(|| CliError::usage("set HOME or XDG_CONFIG_HOME to an absolute path"))?;
 
     let changed = save_to(context, &path)?;
     let description = format!("the connection is saved in {}", path.display());
@@ -181,11 +198,13 @@ pub(crate) fn save(context: &Context) -> CommandResult {
 
 /// Checks the given options and adds them to the file. Returns true if that changes the file.
 fn save_to(context: &Context, path: &Path) -> Result<bool, CliError> {
-    let failed = |error: std::io::Error| CliError::failed(error.to_string());
-    let read = || read_user_file(path).map(Option::unwrap_or_default).map_err(CliError::usage);
+    let io_error = |error: std::io::Error| CliError::failed(error.to_string());
+    let read_saved =
+        || read_user_file(path).map(Option::unwrap_or_default).map_err(CliError::usage);
 
     let given = ConnectionArgs { access_token_file: None, ..context.connection.clone() };
-    let context = Context { connection: read()?.below(&given), printer: context.printer };
+    let context =
+        Context { connection: read_saved()?.merge_into(&given), printer: context.printer };
     context.connection.anonymous_options()?;
     pinned_ca(&context)?;
 
@@ -198,22 +217,23 @@ fn save_to(context: &Context, path: &Path) -> Result<bool, CliError> {
         _ => return Err(CliError::usage("give both --cert and --key, or neither")),
     }
 
-    let absolute =
-        |file: Option<PathBuf>| file.map(std::path::absolute).transpose().map_err(failed);
+    let make_absolute =
+        |file: Option<PathBuf>| file.map(std::path::absolute).transpose().map_err(io_error);
     let new = SavedConnection {
         addr,
-        cacert: absolute(cacert)?,
-        cert: absolute(cert)?,
-        key: absolute(key)?,
+        cacert: make_absolute(cacert)?,
+        cert: make_absolute(cert)?,
+        key: make_absolute(key)?,
     };
-    let changed = new != read()?;
+    let changed = new != read_saved()?;
 
     let text = toml::to_string(&new).map_err(|error| CliError::failed(error.to_string()))?;
-    create_private_dir(parent(path)).map_err(failed)?;
-    replace_private(path, text.as_bytes()).map_err(failed)?;
+    create_private_dir(parent(path)).map_err(io_error)?;
+    replace_private(path, text.as_bytes()).map_err(io_error)?;
 
-    // An existing directory may be writable by others, and every command would refuse the file.
-    read()?;
+    // Read the file back as a check. If the directory already existed and others can write to it,
+    // every later command would refuse the file, so report that now.
+    read_saved()?;
     Ok(changed)
 }
 

@@ -22,7 +22,8 @@ pub(crate) async fn configured_root_key(config: &Config) -> Result<Option<RootKe
         return credential::load(name).map(Some);
     }
 
-    let file = config.auto_unseal_key_file.as_deref();
-    let root = file.map(|path| RootKey::load(path, &config.data_dir)).transpose();
-    root.map_err(|error| CliError::usage(with_causes(&error)))
+    let Some(path) = config.auto_unseal_key_file.as_deref() else { return Ok(None) };
+    let root = RootKey::load(path, &config.data_dir)
+        .map_err(|error| CliError::usage(with_causes(&error)))?;
+    Ok(Some(root))
 }

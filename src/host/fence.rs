@@ -61,10 +61,12 @@ fn failed(error: impl std::error::Error) -> CliError {
     CliError::failed(with_causes(&error))
 }
 
-/// Signs and stores the orders, and prints the former servers after the first attempt to deliver.
-pub(crate) async fn order(context: &Context, args: FenceArgs) -> CommandResult {
+/// Signs the orders and stores them in the cluster. Waits until the cluster has tried to deliver
+/// them, and then prints the former servers.
+pub(crate) async fn send_orders(context: &Context, args: FenceArgs) -> CommandResult {
     let client = context.connection.client()?;
-    for order in sign(context, args, &former_servers(&client).await?)? {
+    let former = former_servers(&client).await?;
+    for order in sign_orders(context, args, &former)? {
         client.fence_server(&order).await?;
     }
 
@@ -72,6 +74,8 @@ pub(crate) async fn order(context: &Context, args: FenceArgs) -> CommandResult {
     loop {
         let servers = former_servers(&client).await?.servers;
         let any_is = |state| servers.iter().any(|server| server.state() == state);
+
+        // `Unspecified` means that the cluster has not checked that server yet.
         if !any_is(State::Unspecified) || deadline <= Instant::now() {
             let needs_attention = any_is(State::Unspecified) || any_is(State::Running);
             let servers = servers.into_iter().map(ServerView::from).collect();
@@ -94,7 +98,7 @@ async fn former_servers(client: &Client) -> Result<v1::ListFormerServersResponse
 }
 
 /// Returns an order for each named server. Nothing is signed unless all names are valid.
-fn sign(
+fn sign_orders(
     context: &Context,
     args: FenceArgs,
     former: &v1::ListFormerServersResponse,
@@ -105,37 +109,41 @@ fn sign(
         name.matches(NodeId::new(server.node_id), &server.addresses)
     };
     if !nodes.iter().all(|name| former.servers.iter().any(|server| is_name_of(name, server))) {
-        let listed = former
+        let labels: Vec<_> = former
             .servers
             .iter()
-            .map(|server| format!("{} ({})", server.node_id, server.addresses.join(", ")));
-        let message = format!(
-            "only former servers can be fenced; they are {}",
-            listed.collect::<Vec<_>>().join(", ")
-        );
+            .map(|server| format!("{} ({})", server.node_id, server.addresses.join(", ")))
+            .collect();
+        let message = format!("only former servers can be fenced; they are {}", labels.join(", "));
         return Err(CliError::new(Exit::NotFound, message));
     }
 
-    let named =
-        former.servers.iter().filter(|server| nodes.iter().any(|name| is_name_of(name, server)));
-    let Some(first) = named.clone().next() else { return Ok(Vec::new()) };
+    let targets: Vec<_> = former
+        .servers
+        .iter()
+        .filter(|server| nodes.iter().any(|name| is_name_of(name, server)))
+        .collect();
+    let Some(first) = targets.first() else { return Ok(Vec::new()) };
 
     let identity = own_identity(context)?;
     let cluster = former.cluster_id.parse().map_err(failed)?;
     if !yes {
-        confirm(context.printer, named.clone())?;
+        confirm(context.printer, &targets)?;
     }
 
     let root = RootKeyArgs { key_file, share_files }
         .load(context, first.root_key_id.parse().map_err(failed)?)?;
-    let given = RootKeyId::of(&root.check_value(cluster).map_err(failed)?);
-    let orders = named.map(|server| {
-        // Only the former server can verify the key, and that may be months from now.
-        let needed: RootKeyId = server.root_key_id.parse().map_err(failed)?;
-        if given != needed && !rekeyed {
+    let given_id = RootKeyId::of(&root.check_value(cluster).map_err(failed)?);
+
+    let mut orders = Vec::new();
+    for server in targets {
+        // Compare the key ids now. A wrong key would otherwise be noticed only when the former
+        // server verifies the order, which may be months from now.
+        let needed_id: RootKeyId = server.root_key_id.parse().map_err(failed)?;
+        if given_id != needed_id && !rekeyed {
             return Err(CliError::usage(format!(
-                "node {} needs root key {needed}, and the given one is {given}. If that server \
-                 was rekeyed after the backup, add --rekeyed",
+                "node {} needs root key {needed_id}, and the given one is {given_id}. If that \
+                     server was rekeyed after the backup, add --rekeyed",
                 server.node_id
             )));
         }
@@ -154,18 +162,18 @@ fn sign(
         };
 
         let chain = identity.chain().iter().map(|der| Bytes::copy_from_slice(der)).collect();
-        FenceOrder::sign(fields, &root, chain, identity.private_key().expose_secret())
-            .map_err(failed)
-    });
-    orders.collect()
+        let order = FenceOrder::sign(fields, &root, chain, identity.private_key().expose_secret())
+            .map_err(failed)?;
+        orders.push(order);
+    }
+
+    Ok(orders)
 }
 
-/// Fails unless the user confirms that `servers` are to be stopped. That includes those which do
-/// not respond, because they may be running behind a firewall, and an order cannot be withdrawn.
-fn confirm<'a>(
-    printer: Printer,
-    servers: impl Iterator<Item = &'a v1::FormerServer>,
-) -> Result<(), CliError> {
+/// Fails unless the user confirms that `servers` are to be stopped. Servers that do not respond
+/// need the confirmation too, because they may be running behind a firewall, and an order cannot be
+/// withdrawn.
+fn confirm(printer: Printer, servers: &[&v1::FormerServer]) -> Result<(), CliError> {
     for server in servers {
         let effect = match server.state() {
             State::Running => "is RUNNING, and will be stopped now",
@@ -198,7 +206,7 @@ fn data_dir(sources: ConfigSources) -> Result<PathBuf, CliError> {
 }
 
 /// Prints the order that has fenced this host's server, and the keys that the backup lacks.
-pub(crate) fn status(sources: ConfigSources, printer: Printer) -> CommandResult {
+pub(crate) fn print_status(sources: ConfigSources, printer: Printer) -> CommandResult {
     let path = data_dir(sources)?;
     let Some(order) = FenceMarkers::new(StdFs.into(), &path).order().map_err(failed)? else {
         printer.print(&StatusView { fence: None })?;
@@ -207,26 +215,33 @@ pub(crate) fn status(sources: ConfigSources, printer: Printer) -> CommandResult 
 
     let fields = order.fields();
     let work = work_directory()?;
-    let certificate = order.signer().map_err(failed)?.first().cloned().unwrap_or_default();
+
+    // The chain is never empty, because the verification fails without a certificate.
+    let certificate =
+        order.verify_user_signature().map_err(failed)?.first().cloned().unwrap_or_default();
     let signer =
         Actor::from_spiffe_uri(&Leaf::read(&certificate).map_err(failed)?.uri, fields.cluster);
 
-    // The whole log counts: the other servers may have acknowledged its last entries.
+    // Use the whole log, including entries that this server does not know to be committed: the
+    // cluster may have acknowledged those entries through the other servers.
     let state = salvage(StdFs.into(), &path, work.path()).map_err(failed)?;
     let keys = query::keys_after_backup(&*state.state_store, fields).map_err(failed)?;
 
-    let keys = keys.into_iter().map(|key| KeyView {
-        key_id: key.at.protector.to_string(),
-        version: key.at.version.get(),
-        device_id: key.device.to_string(),
-        host_name: key.host_name.to_string(),
-        escrowed_at_ms: key.escrowed_at.as_millis(),
-    });
+    let newer_keys = keys
+        .into_iter()
+        .map(|key| KeyView {
+            key_id: key.at.protector.to_string(),
+            version: key.at.version.get(),
+            device_id: key.device.to_string(),
+            host_name: key.host_name.to_string(),
+            escrowed_at_ms: key.escrowed_at.as_millis(),
+        })
+        .collect();
     let fence = Some(FenceView {
         signed_by: signer.map_err(failed)?.to_string(),
         signed_at_ms: fields.signed_at.as_millis(),
         backup_time_ms: fields.backup_time.as_millis(),
-        newer_keys: keys.collect(),
+        newer_keys,
     });
     printer.print(&StatusView { fence })?;
 
@@ -332,8 +347,8 @@ impl Show for StatusView {
 
         let rows = fence.newer_keys.iter().map(|key| {
             let version = key.version.to_string();
-            let at = time(key.escrowed_at_ms);
-            [key.key_id.clone(), version, key.host_name.clone(), key.device_id.clone(), at]
+            let escrow_time = time(key.escrowed_at_ms);
+            [key.key_id.clone(), version, key.host_name.clone(), key.device_id.clone(), escrow_time]
         });
         output.table(["key id", "version", "host", "device", "escrowed"], rows).line(
             "Keep this disk until the restored cluster has these keys, or newer keys of \

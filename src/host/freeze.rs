@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_cli::Context;
-use holdfast_cli::enrolment::ttl;
+use holdfast_cli::enrolment::parse_ttl;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::with_causes;
@@ -29,7 +29,7 @@ pub(crate) enum FreezeCommand {
     /// again for 30 seconds.
     Freeze {
         /// Thaw automatically after this time (at most 10m)
-        #[arg(long = "for", value_name = "TIME", default_value = "60s", value_parser = ttl)]
+        #[arg(long = "for", value_name = "TIME", default_value = "60s", value_parser = parse_ttl)]
         at_most: Duration,
         #[command(flatten)]
         sources: Box<ConfigSources>,
@@ -58,7 +58,7 @@ pub(crate) enum FreezeCommand {
 }
 
 pub(crate) async fn run(context: &Context, command: FreezeCommand) -> CommandResult {
-    let load = |sources: Box<ConfigSources>| {
+    let load_config = |sources: Box<ConfigSources>| {
         sources.load().map_err(|error| CliError::usage(error.to_string()))
     };
 
@@ -68,7 +68,7 @@ pub(crate) async fn run(context: &Context, command: FreezeCommand) -> CommandRes
                 return Err(CliError::usage("--for: must be at most 10m"));
             }
 
-            let config = load(sources)?;
+            let config = load_config(sources)?;
             if !is_running(&config)? {
                 let message = "the server is not running: its files don't change. Never start a \
                      server from this copy; restore it with `holdfast backup from-data-dir`";
@@ -77,14 +77,18 @@ pub(crate) async fn run(context: &Context, command: FreezeCommand) -> CommandRes
             }
 
             connect(&config)?.freeze(Some(at_most)).await.map_err(failed)?;
-            show(context, &config)
+            print_status(context, &config)
         }
         FreezeCommand::Thaw(sources) => {
-            let config = load(sources)?;
-            let was_frozen =
-                is_running(&config)? && connect(&config)?.freeze(None).await.map_err(failed)?;
+            let config = load_config(sources)?;
+            let was_frozen = if is_running(&config)? {
+                connect(&config)?.freeze(None).await.map_err(failed)?
+            } else {
+                false
+            };
 
-            // The examples in `deploy/backup` match on the first of these two messages.
+            // The example scripts in `deploy/backup` search for the first of these two messages, so
+            // it must not change.
             let message = if was_frozen {
                 "the server has resumed writes"
             } else {
@@ -93,11 +97,13 @@ pub(crate) async fn run(context: &Context, command: FreezeCommand) -> CommandRes
             context.printer.print(&FreezeView { frozen: false, since_ms: 0, message })?;
             Ok(Exit::Ok)
         }
-        FreezeCommand::FreezeStatus(sources) => show(context, &load(sources)?),
-        FreezeCommand::Resume { yes, sources } => resume(context, &load(sources)?, yes).await,
+        FreezeCommand::FreezeStatus(sources) => print_status(context, &load_config(sources)?),
+        FreezeCommand::Resume { yes, sources } => {
+            resume(context, &load_config(sources)?, yes).await
+        }
         FreezeCommand::Paths(sources) => {
             let file = sources.config.clone();
-            let config = load(sources)?;
+            let config = load_config(sources)?;
             context.printer.print(&PathsView::of(&config, file.as_deref()))?;
             Ok(Exit::Ok)
         }
@@ -105,15 +111,16 @@ pub(crate) async fn run(context: &Context, command: FreezeCommand) -> CommandRes
 }
 
 fn is_running(config: &Config) -> Result<bool, CliError> {
-    let used = DataDir::is_in_use(&Fs::from(StdFs), &config.data_dir);
-    used.map_err(|error| CliError::failed(error.to_string()))
+    DataDir::is_in_use(&Fs::from(StdFs), &config.data_dir)
+        .map_err(|error| CliError::failed(error.to_string()))
 }
 
 /// Prepares calls to this host's server. They go to the peer port with the server's own
 /// certificate, so any user who can read the server's private key is authorised.
 fn connect(config: &Config) -> Result<LocalServer, CliError> {
     let listen = config.peer_listen;
-    // `[::]` includes IPv4, and a host on which IPv6 is disabled has no `::1`.
+    // If the server listens on all addresses, connect to 127.0.0.1. That also works for `[::]`,
+    // which includes IPv4, whereas `::1` does not exist if IPv6 is disabled.
     let ip = if listen.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen.ip() };
     let address = SocketAddr::new(ip, listen.port()).to_string();
 
@@ -132,18 +139,24 @@ async fn resume(context: &Context, config: &Config, yes: bool) -> CommandResult 
 
     let ResumeResponse { newest, voters } = connect(config)?.resume(yes).await.map_err(failed)?;
 
-    let servers = voters.into_iter().map(|voter| {
-        let last = voter.condition.as_ref().and_then(|condition| condition.last_log);
-        ComparedServer {
-            node_id: voter.node_id,
-            disk: voter
-                .condition
-                .map_or("missing", |condition| if condition.copied { "copy" } else { "intact" }),
-            log_term: last.map(|last| last.term),
-            log_index: last.map(|last| last.index),
-        }
-    });
-    let view = ResumeView { resumed: yes, newest_node_id: newest, servers: servers.collect() };
+    let servers = voters
+        .into_iter()
+        .map(|voter| {
+            let last = voter.condition.as_ref().and_then(|condition| condition.last_log);
+            let disk = match voter.condition {
+                Some(condition) if condition.copied => "copy",
+                Some(_) => "intact",
+                None => "missing",
+            };
+            ComparedServer {
+                node_id: voter.node_id,
+                disk,
+                log_term: last.map(|last| last.term),
+                log_index: last.map(|last| last.index),
+            }
+        })
+        .collect();
+    let view = ResumeView { resumed: yes, newest_node_id: newest, servers };
     context.printer.print(&view)?;
 
     if yes {
@@ -172,13 +185,14 @@ struct ComparedServer {
 
 impl Show for ResumeView {
     fn text_output(&self) -> TextOutput {
-        let number = |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
+        let number_or_dash =
+            |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
         let rows = self.servers.iter().map(|server| {
             [
                 server.node_id.to_string(),
                 server.disk.to_owned(),
-                number(server.log_term),
-                number(server.log_index),
+                number_or_dash(server.log_term),
+                number_or_dash(server.log_index),
             ]
         });
         let output = TextOutput::new().table(["node", "disk", "term", "index"], rows);
@@ -201,9 +215,9 @@ impl Show for ResumeView {
     }
 }
 
-fn show(context: &Context, config: &Config) -> CommandResult {
-    let since = DataDir::frozen_since(&Fs::from(StdFs), &config.data_dir);
-    let since = since.map_err(|error| CliError::failed(error.to_string()))?;
+fn print_status(context: &Context, config: &Config) -> CommandResult {
+    let since = DataDir::frozen_since(&Fs::from(StdFs), &config.data_dir)
+        .map_err(|error| CliError::failed(error.to_string()))?;
     let message = match since {
         Some(_) if is_running(config)? => "the server is frozen",
         Some(_) => "this is a copy, or the server was killed while frozen",
@@ -248,39 +262,46 @@ struct Component {
 
 impl PathsView {
     fn of(config: &Config, file: Option<&Path>) -> Self {
-        let text = |path: &Path| path.display().to_string();
+        let path_text = |path: &Path| path.display().to_string();
         let tls = &config.tls;
         let files = [&tls.node_ca, &tls.agent_ca, &tls.operator_ca, &tls.cert];
         let files = file.into_iter().chain(files.map(std::path::PathBuf::as_path));
-        let data = |name: &str| text(&config.data_dir.join(name));
+        let path_in_data_dir = |name: &str| path_text(&config.data_dir.join(name));
 
         let mut components = vec![
             Component {
                 name: "configuration",
                 what: "the configuration and certificates of this server",
-                paths: files.map(text).collect(),
-                // The key files of two servers together decrypt all renewals of both.
-                leave_out: vec![text(&tls.key)],
+                paths: files.map(path_text).collect(),
+                // The private key file is left out: whoever has the key files of two servers can
+                // decrypt all certificate renewals of both.
+                leave_out: vec![path_text(&tls.key)],
             },
             Component {
                 name: "state",
                 what: "recovery keys (sealed), compliance, audit log, roles. Freeze before \
                      copying, thaw afterwards",
-                paths: vec![text(&config.data_dir)],
+                paths: vec![path_text(&config.data_dir)],
                 // The state store is rebuilt from the other files. The lock file and temporary
                 // files are useless in a copy.
-                leave_out: vec![data("state"), data("LOCK"), data("*.tmp")],
+                leave_out: vec![
+                    path_in_data_dir("state"),
+                    path_in_data_dir("LOCK"),
+                    path_in_data_dir("*.tmp"),
+                ],
             },
         ];
 
-        let encrypted = config.inaccessible_credential().map(crate::custody::credential::path);
-        let root_key = encrypted.as_deref().or(config.auto_unseal_key_file.as_deref());
-        components.extend(root_key.map(|path| Component {
-            name: "root-key",
-            what: "decrypts the keys: store it separately from the other components",
-            paths: vec![text(path)],
-            leave_out: Vec::new(),
-        }));
+        let credential_file =
+            config.inaccessible_credential().map(crate::custody::credential::path);
+        if let Some(path) = credential_file.as_deref().or(config.auto_unseal_key_file.as_deref()) {
+            components.push(Component {
+                name: "root-key",
+                what: "decrypts the keys: store it separately from the other components",
+                paths: vec![path_text(path)],
+                leave_out: Vec::new(),
+            });
+        }
 
         Self { components }
     }

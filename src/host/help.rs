@@ -28,8 +28,10 @@ pub(crate) fn template<C: clap::Subcommand>() -> StyledStr {
     let program = C::augment_subcommands(Command::new("holdfast"));
     let header = program.get_styles().get_header();
     let literal = program.get_styles().get_literal();
-    let width = program.get_subcommands().map(|command| command.get_name().len()).max();
-    let width = width.unwrap_or_default();
+
+    // The fallback is unreachable, because the program has subcommands.
+    let width =
+        program.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
 
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (audience, names) in GROUPS {
@@ -49,14 +51,15 @@ pub(crate) fn template<C: clap::Subcommand>() -> StyledStr {
     text.into()
 }
 
-/// Replaces the connection options in the help of `command` and its subcommands with one line. clap
-/// does not pass a global option down to a command that has its own, so a hidden copy of each
-/// option takes its place.
+/// Replaces the connection options in the help of `command` and its subcommands with one line. To
+/// hide a global option, the command gets a hidden copy of it: clap does not pass a global option
+/// down to a command that already has an option with the same id.
 pub(crate) fn summarise_connection(command: Command) -> Command {
     fn add_summary(command: Command) -> Command {
         command.after_help(CONNECTION_SUMMARY).mut_subcommands(add_summary)
     }
 
     let connection = ConnectionArgs::augment_args(Command::new("connection"));
-    add_summary(command.args(connection.get_arguments().map(|arg| arg.clone().hide(true))))
+    let hidden_copies = connection.get_arguments().map(|arg| arg.clone().hide(true));
+    add_summary(command.args(hidden_copies))
 }

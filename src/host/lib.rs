@@ -223,7 +223,7 @@ pub fn run() -> u8 {
     };
     let context = Context { connection: cli.connection, printer: Printer::new(cli.output) };
 
-    // Clients handle plaintext keys too, not only servers.
+    // This applies to every command, because clients handle plaintext keys too.
     if let Err(error) = holdfast_core::hardening::keep_memory_private() {
         let message = format!("this process's memory can't be kept private: {error}");
         return finish(Err(CliError::failed(message)), context.printer);
@@ -245,14 +245,17 @@ pub fn run() -> u8 {
 fn run_command(context: Context, command: Command) -> CommandResult {
     match command {
         Command::Logout => login::log_out(&context),
-        Command::Setup(SetupCommand::Completions { shell }) => completions(shell, context.printer),
-        Command::Setup(SetupCommand::Man { dir }) => manual(&dir),
+        Command::Setup(SetupCommand::Completions { shell }) => {
+            print_completions(shell, context.printer)
+        }
+        Command::Setup(SetupCommand::Man { dir }) => write_manual(&dir),
         command => run_async(context, command),
     }
 }
 
 fn run_async(mut context: Context, command: Command) -> CommandResult {
-    // These commands choose their own cluster, and a benchmark must never default to a real one.
+    // These commands choose their own cluster, so the connection file is not applied to them. In
+    // particular, a benchmark must never run against a real cluster by default.
     let has_own_cluster = matches!(
         command,
         Command::Bench(_)
@@ -301,7 +304,9 @@ fn dispatch(context: &Context, command: Command) -> CommandFuture<'_> {
         Command::Cluster(ClusterCommand::ConfirmRestore(args)) => {
             Box::pin(confirm_restore::run(context, args))
         }
-        Command::Cluster(ClusterCommand::Fence(args)) => Box::pin(fence::order(context, args)),
+        Command::Cluster(ClusterCommand::Fence(args)) => {
+            Box::pin(fence::send_orders(context, args))
+        }
         Command::Setup(SetupCommand::Host(command)) => Box::pin(setup::run(context, command)),
         Command::RootKey(command) => Box::pin(root_key::run(context, command)),
         Command::Device(command) => devices::run(context, command),
@@ -321,22 +326,25 @@ fn dispatch(context: &Context, command: Command) -> CommandFuture<'_> {
     }
 }
 
-fn completions(shell: clap_complete::Shell, printer: Printer) -> CommandResult {
+fn print_completions(shell: clap_complete::Shell, printer: Printer) -> CommandResult {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "holdfast", &mut script);
-    printer.raw(&script)?;
+    printer.print_raw(&script)?;
     Ok(Exit::Ok)
 }
 
-fn manual(dir: &std::path::Path) -> CommandResult {
-    let write = |name: &str, program: clap::Command| {
+fn write_manual(dir: &std::path::Path) -> CommandResult {
+    let write_pages = |name: &str, program: clap::Command| {
         let dir = dir.join(name);
-        std::fs::create_dir_all(&dir).and_then(|()| clap_mangen::generate_to(program, dir))
+        std::fs::create_dir_all(&dir)?;
+        clap_mangen::generate_to(program, dir)
     };
 
-    let written = write("server", Cli::command());
-    let written = written.and_then(|()| write("agent", holdfast_agent::cli::command()));
-    written.map_err(|error| CliError::failed(format!("{}: {error}", dir.display())))?;
+    let write_error =
+        |error: std::io::Error| CliError::failed(format!("{}: {error}", dir.display()));
+
+    write_pages("server", Cli::command()).map_err(write_error)?;
+    write_pages("agent", holdfast_agent::cli::command()).map_err(write_error)?;
     Ok(Exit::Ok)
 }
 

@@ -24,8 +24,13 @@ use self::plan::{LostChange, Plan};
 use self::remedy::Remedy;
 use self::reversals::Reversals;
 
-/// The sequence number and hash of an audit record. Several histories use the same numbers.
-type RecordId = (u64, [u8; 32]);
+/// The sequence number and hash of an audit record. The number alone is not unique, because a
+/// restored cluster reuses the numbers of the records that the restore lost.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RecordId {
+    sequence: u64,
+    hash: [u8; 32],
+}
 
 /// The changes that audit files have and a backup lacks, and how complete that list is.
 #[derive(Debug, Default, Serialize)]
@@ -43,7 +48,8 @@ pub(crate) struct LostChanges {
     gaps_before: Vec<u64>,
     /// Whether the files hold different records with the same sequence number.
     several_histories: bool,
-    /// For each file with lines that are not valid records: its name, their number and the first.
+    /// One summary for each file that has invalid lines: the file's name, the number of invalid
+    /// lines, and the number of the first invalid line.
     damaged: Vec<String>,
 }
 
@@ -52,7 +58,8 @@ pub(crate) struct LostChanges {
 struct LostRecords {
     /// The hash of each record's predecessor.
     links: BTreeMap<RecordId, [u8; 32]>,
-    /// The records that a person has to act on, and those that cancel one of them.
+    /// The records that a person has to act on, and the records that cancel a deletion or change a
+    /// binding.
     changes: BTreeMap<RecordId, AuditRecord>,
 }
 
@@ -67,56 +74,66 @@ impl LostChanges {
             return Ok(None);
         }
 
-        let unreadable = |error: StoreError| CliError::failed(error.to_string());
-        let meta = StateMeta::load(state).map_err(unreadable)?;
-        // An older record that the state lacks was archived, or was lost by an earlier restore that
-        // has been confirmed.
+        let store_error = |error: StoreError| CliError::failed(error.to_string());
+        let meta = StateMeta::load(state).map_err(store_error)?;
+        // Only records from `since` on count as lost. If the state lacks an older record, then that
+        // record was archived, or it was lost by an earlier restore that has already been
+        // confirmed.
         let since = meta.unconfirmed_restore().map_or(meta.time, |restore| restore.state_time);
 
         let mut changes = Self::default();
         let mut lost = LostRecords::default();
         for path in files {
             let mut reader = RecordReader::new(BufReader::new(open(path)?), cluster);
-            let unusable = |error| failed(path, "the audit file can't be used", &error);
 
-            let mut damaged = 0_u64;
+            let mut damaged_lines = 0_u64;
             let mut first_damaged = None;
-            while let Some(line) = reader.next_line().map_err(unusable)? {
+            while let Some(line) = reader
+                .next_line()
+                .map_err(|error| failed(path, "the audit file can't be used", &error))?
+            {
                 match line {
                     SavedLine::Record(record) => {
                         changes.known_until_ms =
                             changes.known_until_ms.max(record.time.as_millis());
-                        lost.add(state, since, *record).map_err(unreadable)?;
+                        lost.add_if_lost(state, since, *record).map_err(store_error)?;
                     }
                     SavedLine::Damaged(number) => {
-                        damaged += 1;
+                        damaged_lines += 1;
                         first_damaged = first_damaged.or(Some(number));
                     }
                 }
             }
 
             if let Some(first) = first_damaged {
-                let summary = format!("{}: {damaged} lines, first line {first}", path.display());
+                let summary =
+                    format!("{}: {damaged_lines} lines, first line {first}", path.display());
                 changes.damaged.push(summary);
             }
         }
 
-        changes.summarise(state, &lost).map_err(unreadable)?;
+        changes.summarise(state, &lost).map_err(store_error)?;
         Ok(Some(changes))
     }
 
     fn summarise(&mut self, state: &impl Store, lost: &LostRecords) -> Result<(), StoreError> {
         let mut sequences = BTreeSet::new();
-        for (&(sequence, _), &previous_hash) in &lost.links {
-            self.several_histories |= !sequences.insert(sequence);
-            let previous = (sequence.saturating_sub(1), previous_hash);
-            if !lost.links.contains_key(&previous) && !contains(state, previous)? {
+        for (&RecordId { sequence, .. }, &previous_hash) in &lost.links {
+            if !sequences.insert(sequence) {
+                self.several_histories = true;
+            }
+
+            // A record whose predecessor is neither among the lost records nor in the state reveals
+            // a gap in the files.
+            let previous = RecordId { sequence: sequence.saturating_sub(1), hash: previous_hash };
+            if !lost.links.contains_key(&previous) && !has_audit_record(state, previous)? {
                 self.gaps_before.push(sequence);
             }
         }
         self.records = lost.links.len();
 
-        // Records of several histories are repeated in the order of their time, not their number.
+        // Sort by time first, because sequence numbers do not order the records of different
+        // histories.
         let mut changes: Vec<_> = lost.changes.values().collect();
         changes.sort_by_key(|record| (record.time, record.sequence));
         let mut plan = Plan::new(state, Reversals::of(&changes))?;
@@ -125,18 +142,22 @@ impl LostChanges {
         let mut bindings = LostBindings::default();
         let mut version = u64::from(StateMeta::load(state)?.version.get());
         while let Some(record) = changes.next() {
-            for binding in bindings.note(state, record)? {
+            for binding in bindings.process_record(state, record)? {
                 plan.push(record, Remedy::revoke_binding(record, binding));
             }
 
-            // Repeating a `finish-upgrade` without effect could finish a later upgrade.
-            let raised = record.details.number(Detail::StateVersion);
-            if raised.is_some_and(|to| to <= version) {
-                continue;
+            // Skip a `finish-upgrade` that did not raise the state version. It had no effect then,
+            // but repeating it now could finish a later upgrade.
+            if let Some(new_version) = record.details.number(Detail::StateVersion) {
+                if new_version <= version {
+                    continue;
+                }
+                version = new_version;
             }
-            version = raised.unwrap_or(version);
 
             let Some(mut remedy) = Remedy::of(record) else { continue };
+
+            // Settings that one command changed together are merged into one command again.
             while let Some(next) = changes.next_if(|next| remedy.is_continued_by(next)) {
                 remedy = remedy.setting(next);
             }
@@ -150,9 +171,11 @@ impl LostChanges {
 
     /// Appends the list of changes, and every reason why it may be incomplete, to the text output.
     pub(crate) fn add_to(&self, output: TextOutput) -> TextOutput {
-        let until = match self.known_until_ms {
-            0 => "have no record".to_owned(),
-            ms => format!("end at {}", time(ms)),
+        let has_no_records = self.known_until_ms == 0;
+        let until = if has_no_records {
+            "have no record".to_owned()
+        } else {
+            format!("end at {}", time(self.known_until_ms))
         };
         let mut output = output.line(format!(
             "The audit files {until}; later changes are unknown. The backup lacks {} of their \
@@ -208,21 +231,23 @@ impl LostChanges {
         let omissions: BTreeSet<_> =
             self.to_repeat.iter().filter_map(LostChange::omission_warning).collect();
 
+        output = output.lines(omissions).lines(gaps).lines(damaged);
+        if self.several_histories {
+            output = output.line(histories);
+        }
         output
-            .lines(omissions)
-            .lines(gaps.chain(damaged).chain(self.several_histories.then(|| histories.to_owned())))
     }
 }
 
 impl LostRecords {
-    fn add(
+    fn add_if_lost(
         &mut self,
         state: &impl Store,
         since: Timestamp,
         record: AuditRecord,
     ) -> Result<(), StoreError> {
-        let id = (record.sequence, record.hash());
-        if record.time >= since && !contains(state, id)? {
+        let id = RecordId { sequence: record.sequence, hash: record.hash() };
+        if record.time >= since && !has_audit_record(state, id)? {
             self.links.insert(id, record.previous_hash);
             if Remedy::of(&record).is_some()
                 || cancels_deletion(&record)
@@ -241,7 +266,7 @@ fn cancels_deletion(record: &AuditRecord) -> bool {
 }
 
 /// Returns true if the state's audit log has this record.
-fn contains(state: &impl Store, (sequence, hash): RecordId) -> Result<bool, StoreError> {
-    let stored = query::audit_records(state, sequence, sequence, 1)?.pop();
-    Ok(stored.is_some_and(|record| record.hash() == hash))
+fn has_audit_record(state: &impl Store, id: RecordId) -> Result<bool, StoreError> {
+    let stored_record = query::audit_records(state, id.sequence, id.sequence, 1)?.pop();
+    Ok(stored_record.is_some_and(|record| record.hash() == id.hash))
 }

@@ -60,7 +60,8 @@ impl EvidenceArgs {
         cluster: ClusterId,
         node_ca: impl Fn() -> Result<Authority, CliError>,
     ) -> Result<Missing, CliError> {
-        let unreadable = |error: holdfast_state::StoreError| CliError::failed(error.to_string());
+        let unreadable_state_error =
+            |error: holdfast_state::StoreError| CliError::failed(error.to_string());
         let now = SystemClock.now();
         let mut missing = Missing {
             audit_records: None,
@@ -71,16 +72,18 @@ impl EvidenceArgs {
         };
 
         if let Some(path) = &self.checkpoints {
-            let checkpoints = Checkpoint::read_all(BufReader::new(open(path)?), &node_ca()?, now);
             let checkpoints =
-                checkpoints.map_err(|error| failed(path, "a checkpoint doesn't verify", &error))?;
-            let of_cluster = checkpoints.iter().filter(|checkpoint| checkpoint.cluster == cluster);
-            let newest = of_cluster.max_by_key(|checkpoint| checkpoint.fields.head.sequence);
-            let newest = newest.ok_or_else(|| {
-                CliError::usage(format!("{}: contains none for this cluster", path.display()))
-            })?;
+                Checkpoint::read_all(BufReader::new(open(path)?), &node_ca()?, now)
+                    .map_err(|error| failed(path, "a checkpoint doesn't verify", &error))?;
+            let newest = checkpoints
+                .iter()
+                .filter(|checkpoint| checkpoint.cluster == cluster)
+                .max_by_key(|checkpoint| checkpoint.fields.head.sequence)
+                .ok_or_else(|| {
+                    CliError::usage(format!("{}: contains none for this cluster", path.display()))
+                })?;
 
-            let last = StateMeta::load(state).map_err(unreadable)?.audit.sequence;
+            let last = StateMeta::load(state).map_err(unreadable_state_error)?.audit.sequence;
             missing.audit_records = Some(newest.fields.head.sequence.saturating_sub(last));
             missing.checkpoint_ms = newest.fields.time.as_millis();
         }
@@ -95,7 +98,10 @@ impl EvidenceArgs {
         };
         for path in &self.receipts {
             let facts = read_receipt(path, node_ca()?, &expected, now)?.receipt.fields;
-            if query::key(state, facts.protector, facts.version).map_err(unreadable)?.is_none() {
+            if query::key(state, facts.protector, facts.version)
+                .map_err(unreadable_state_error)?
+                .is_none()
+            {
                 missing.keys.push(format!("{} version {}", facts.protector, facts.version));
             }
         }
@@ -125,6 +131,9 @@ impl Missing {
         };
         let output = output.lines(self.keys.iter().map(|key| format!("  {key}")));
 
-        self.changes.iter().fold(output, |output, changes| changes.add_to(output))
+        match &self.changes {
+            Some(changes) => changes.add_to(output),
+            None => output,
+        }
     }
 }

@@ -7,8 +7,12 @@ use holdfast_client::with_causes;
 pub(crate) fn require_yes(printer: Printer, question: &str, refusal: &str) -> Result<(), CliError> {
     printer.progress(question);
 
-    let answer = std::io::stdin().lines().next().transpose();
-    match answer.map_err(|error| CliError::failed(with_causes(&error)))? {
+    let answer = std::io::stdin()
+        .lines()
+        .next()
+        .transpose()
+        .map_err(|error| CliError::failed(with_causes(&error)))?;
+    match answer {
         Some(line) if line.trim().eq_ignore_ascii_case("yes") => Ok(()),
         Some(_) | None => Err(CliError::new(Exit::Conflict, refusal)),
     }

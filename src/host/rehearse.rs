@@ -32,8 +32,8 @@ pub(crate) struct RehearseArgs {
 pub(crate) async fn run(context: &Context, args: RehearseArgs) -> CommandResult {
     let Administrator { cluster, actor, certificate } = administrator(context)?;
     let client = context.connection.client()?;
-    let recorded = client.status_with_leader(false).await?.backups.unwrap_or_default().newest_name;
-    let (source, root) = newest_backup(context, &args, cluster, recorded.parse().ok()).await?;
+    let recorded_name = client.status_with_leader().await?.backups.unwrap_or_default().newest_name;
+    let (source, root) = newest_backup(context, &args, cluster, recorded_name.parse().ok()).await?;
 
     let started = Instant::now();
     let file = BackupFile::open(context.printer, &source).await?;
@@ -47,10 +47,13 @@ pub(crate) async fn run(context: &Context, args: RehearseArgs) -> CommandResult 
     })?;
     let seconds = started.elapsed().as_secs_f64();
 
-    let request = client.record_rehearsal(name.to_string(), restored.keys, decrypted.keys_opened);
-    let recorded = request.await.map_err(|error| {
-        CliError::from(error).about("the backup was restored, but the rehearsal is not recorded")
-    })?;
+    let recorded = client
+        .record_rehearsal(name.to_string(), restored.keys, decrypted.keys_opened)
+        .await
+        .map_err(|error| {
+            CliError::from(error)
+                .about("the backup was restored, but the rehearsal is not recorded")
+        })?;
 
     context.printer.print(&RehearsedView {
         backup: name.to_string(),
@@ -77,22 +80,23 @@ async fn newest_backup(
         candidates.names.retain(|name| name.audit_sequence >= recorded.audit_sequence);
     }
 
-    let mut loaded = None;
+    let mut loaded_root = None;
     while let Some((source, header)) = candidates.next(context).await? {
-        let root = match loaded.take() {
+        let root = match loaded_root.take() {
             Some(root) => root,
             None => args.root_key.load(context, header.root_key())?,
         };
 
         let has_recorded = recorded.is_some_and(|recorded| candidates.names.contains(&recorded));
-        match header.open(&root, std::io::empty()).map(drop) {
-            Ok(()) => return Ok((source, root)),
+        match header.open(&root, std::io::empty()) {
+            Ok(_) => return Ok((source, root)),
             Err(error @ BackupError::NotAuthentic) => warn_skipped(context, &source, &error),
-            // A forged file can name any root key.
+            // A forged file can name any root key, and so cause other errors as well. It is skipped
+            // as long as the recorded backup is still among the candidates.
             Err(error) if has_recorded => warn_skipped(context, &source, &error),
             Err(error) => return Err(CliError::failed(format!("{source}: {error}"))),
         }
-        loaded = Some(root);
+        loaded_root = Some(root);
     }
 
     let Some(recorded) = recorded else { return Err(candidates.none_left(cluster)) };
@@ -114,9 +118,8 @@ struct Administrator {
 /// the restored state is discarded, and the cluster verifies it before it records the success.
 fn administrator(context: &Context) -> Result<Administrator, CliError> {
     let identity = own_identity(context)?;
-    let named = Actor::parse_spiffe_uri(&identity.leaf().uri);
-    let (cluster, actor) =
-        named.map_err(|error| CliError::usage(format!("--cert: {}", with_causes(&error))))?;
+    let (cluster, actor) = Actor::parse_spiffe_uri(&identity.leaf().uri)
+        .map_err(|error| CliError::usage(format!("--cert: {}", with_causes(&error))))?;
 
     let certificate = Some(identity.first_fingerprint().into());
     Ok(Administrator { cluster, actor, certificate })
@@ -138,9 +141,10 @@ struct RehearsedView {
 
 impl Show for RehearsedView {
     fn text_output(&self) -> TextOutput {
-        let result = match self.recorded {
-            true => "the rehearsal succeeded, and the cluster has recorded it",
-            false => "the backup was restored, but a rehearsal counts only once there are keys",
+        let result = if self.recorded {
+            "the rehearsal succeeded, and the cluster has recorded it"
+        } else {
+            "the backup was restored, but a rehearsal counts only once there are keys"
         };
         let output = TextOutput::new().line(result).key_values([
             ("backup", self.backup.clone()),

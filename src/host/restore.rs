@@ -29,6 +29,7 @@ use holdfast_state::{Command, CommandBody, StateMeta, Table, query};
 use serde::Serialize;
 use uuid::Uuid;
 
+use crate::backup::NO_NODE;
 use crate::backup_file::{BackupFile, RootKeyArgs, new_file, snapshot_progress, work_directory};
 use crate::custody::configured_root_key;
 use crate::missing::{EvidenceArgs, Missing};
@@ -78,7 +79,7 @@ impl RestoreArgs {
     ) -> Self {
         Self {
             file: file.to_owned(),
-            // The inviter has chosen a random id.
+            // The inviter has already chosen a random node id, which is in the configuration.
             keep_node_id: true,
             root_key: RootKeyArgs { key_file: None, share_files },
             evidence: EvidenceArgs::of_audit_files(audit_files),
@@ -89,7 +90,8 @@ impl RestoreArgs {
 
 pub(crate) async fn restore(context: &Context, args: RestoreArgs) -> CommandResult {
     let chain = own_identity(context)?.chain().iter().map(|der| der.to_vec()).collect();
-    context.printer.print(&restore_here(context, args, chain).await?)?;
+    let view = restore_here(context, args, chain).await?;
+    context.printer.print(&view)?;
     Ok(Exit::Ok)
 }
 
@@ -101,17 +103,18 @@ pub(crate) async fn restore_here(
     chain: Vec<Vec<u8>>,
 ) -> Result<RestoredView, CliError> {
     let config = args.sources.load().map_err(|error| CliError::usage(error.to_string()))?;
-    let credentials = Credentials::load(&config);
-    let credentials = credentials.map_err(|error| CliError::usage(with_causes(&error)))?;
-    let administrator = administrator(chain, &config, &credentials)?;
+    let credentials =
+        Credentials::load(&config).map_err(|error| CliError::usage(with_causes(&error)))?;
+    let administrator = identify_administrator(chain, &config, &credentials)?;
 
     let file = BackupFile::open(context.printer, &args.file).await?;
-    // A refusal comes before the holders of key shares are asked for them.
+    // Check the data directory first, so that the holders of key shares are not asked for their
+    // shares in vain.
     DataDir::check_writable(&StdFs.into(), &config.data_dir).map_err(failed)?;
 
-    let configured =
+    let configured_key =
         if args.root_key.is_given() { None } else { configured_root_key(&config).await? };
-    let root = match configured {
+    let root = match configured_key {
         Some(root) => root,
         None => args.root_key.load(context, file.header.root_key())?,
     };
@@ -126,25 +129,27 @@ pub(crate) async fn restore_here(
     };
     let restoring = file.load(&root, founder)?;
 
-    let node_ca = || Ok(credentials.authorities.node());
     let missing =
-        args.evidence.check_against(restoring.state_store(), config.cluster_id, node_ca)?;
+        args.evidence.check_against(restoring.state_store(), config.cluster_id, || {
+            Ok(credentials.authorities.node())
+        })?;
     let newer_backups = newer_backups(context, &file, &restoring).await?;
 
     let actor = administrator.actor().clone();
     let certificate = administrator.certificate();
+    let state = complete(restoring, &file, &root, node, actor, certificate)?;
     Ok(RestoredView {
         starts: false,
         needs_certificate: node != config.node_id,
         node_id: node.get(),
-        state: complete(restoring, &file, &root, node, actor, certificate)?,
+        state,
         missing,
         newer_backups,
     })
 }
 
-/// Returns a random node id, or the id of an interrupted restore into the same data directory, on
-/// which no server has run.
+/// Returns a random node id. If an earlier restore into the same data directory was interrupted,
+/// returns the id that it chose instead; no server has run with that id yet.
 fn new_node_id(config: &Config) -> Result<NodeId, CliError> {
     let node = restored_node_id();
     let path = &config.data_dir;
@@ -171,8 +176,9 @@ pub(crate) fn complete(
     certificate: Option<PresentedCertificate>,
 ) -> Result<RestoredState, CliError> {
     let meta = StateMeta::load(restoring.state_store()).map_err(failed)?;
-    let keyring = query::keyring(restoring.state_store()).map_err(failed)?;
-    let keyring = keyring.ok_or_else(|| CliError::failed("the backup has no keyring"))?;
+    let keyring = query::keyring(restoring.state_store())
+        .map_err(failed)?
+        .ok_or_else(|| CliError::failed("the backup has no keyring"))?;
 
     let [devices, keys] = [Table::Devices, Table::Keys].map(|table| restoring.record_count(table));
     let devices = count_devices(restoring.state_store(), devices).map_err(failed)?;
@@ -183,7 +189,7 @@ pub(crate) fn complete(
     let manifest = file.header.manifest();
     let details = AuditDetails::of(Detail::Event, AuditCode::Restore)
         .with(Detail::Node, node)
-        .with_all(Detail::BackupNode, Some(manifest.node_id).filter(|node| *node != 0))
+        .with_all(Detail::BackupNode, Some(manifest.node_id).filter(|node| *node != NO_NODE))
         .with(Detail::BackupTimeMs, manifest.created_at_ms)
         .with(Detail::BackupIndex, log_index);
 
@@ -196,7 +202,7 @@ pub(crate) fn complete(
     ];
 
     let now = SystemClock.now();
-    let command = |body: CommandBody| Command {
+    let commands = bodies.map(|body| Command {
         salt: holdfast_core::runtime::random_salt(),
         address: None,
         actor: administrator.clone(),
@@ -205,24 +211,23 @@ pub(crate) fn complete(
         request_id: RequestId::new(Uuid::new_v4()),
         time: now,
         body,
-    };
+    });
 
-    let backup_key = BackupKey::issue(root, keyring.cluster, node, &mut system_rng());
-    let commands = bodies.map(command);
-    let backup_key = backup_key.map_err(failed)?;
+    let backup_key =
+        BackupKey::issue(root, keyring.cluster, node, &mut system_rng()).map_err(failed)?;
     let mut content = file.content(root)?;
     let mut progress = snapshot_progress(file.printer);
-    let finished =
-        restoring.finish(&commands, &backup_key, manifest.size_bytes, &mut content, &mut progress);
-    finished.map_err(|error| {
-        CliError::failed(format!("nothing is restored; run it again: {}", with_causes(&error)))
-    })?;
+    restoring
+        .finish(&commands, &backup_key, manifest.size_bytes, &mut content, &mut progress)
+        .map_err(|error| {
+            CliError::failed(format!("nothing is restored; run it again: {}", with_causes(&error)))
+        })?;
 
     Ok(RestoredState {
         log_index,
         newest_command_ms: meta.time.as_millis(),
         unconfirmed_since_ms: meta.unconfirmed_restore().map(|last| last.state_time.as_millis()),
-        signed_by: Some(file.header.manifest().node_id).filter(|node| *node != 0),
+        signed_by: Some(file.header.manifest().node_id).filter(|node| *node != NO_NODE),
         suite,
         mode: meta.mode,
         had_automatic_deletion,
@@ -236,9 +241,9 @@ fn failed(error: impl std::error::Error) -> CliError {
     CliError::failed(with_causes(&error))
 }
 
-/// Returns the file names of the cluster's backups, in the same location as the chosen one, that
-/// hold changes which it lacks, newest first. A location that cannot be listed is reported and does
-/// not stop the restore.
+/// Returns the file names of the backups that hold changes which the chosen backup lacks, newest
+/// first. Only this cluster's backups in the same location are considered. If the location cannot
+/// be listed, a warning is printed and the restore continues.
 async fn newer_backups(
     context: &Context,
     backup: &BackupFile,
@@ -257,13 +262,17 @@ async fn newer_backups(
     neighbours.sort_unstable();
 
     let mut newer = Vec::new();
-    let meta = holdfast_state::StateMeta::load(restoring.state_store());
-    let meta = meta.map_err(|error| CliError::failed(error.to_string()))?;
+    let meta = holdfast_state::StateMeta::load(restoring.state_store())
+        .map_err(|error| CliError::failed(error.to_string()))?;
     neighbours.retain(|(name, _)| name.taken_at > chosen.taken_at || !name.is_before_log(&meta));
 
     for (name, file) in neighbours.into_iter().rev() {
-        let record = name.record_in(restoring.state_store());
-        if record.map_err(|error| CliError::failed(error.to_string()))?.is_none() {
+        // Each name identifies the last audit record of its backup. If the restored state lacks
+        // that record, the backup is newer or belongs to another history.
+        let record = name
+            .record_in(restoring.state_store())
+            .map_err(|error| CliError::failed(error.to_string()))?;
+        if record.is_none() {
             newer.push(file);
         }
     }
@@ -282,9 +291,9 @@ pub(crate) fn own_identity(context: &Context) -> Result<Identity, CliError> {
     Identity::load(cert, key).map_err(|error| CliError::usage(with_causes(&error)))
 }
 
-/// Identifies the holder of a certificate. The restored state decides whether that is an
-/// administrator.
-fn administrator(
+/// Identifies the holder of a certificate. Whether the holder is an administrator is checked later,
+/// against the restored state.
+fn identify_administrator(
     chain: Vec<Vec<u8>>,
     config: &Config,
     credentials: &Credentials,
@@ -292,8 +301,8 @@ fn administrator(
     let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let peer = PeerCertificates::new(chain, nowhere);
     let now = SystemClock.now();
-    let caller = identify(&peer, &credentials.authorities, config.cluster_id, now);
-    caller.map_err(|error| CliError::usage(format!("--cert: {}", with_causes(&error))))
+    identify(&peer, &credentials.authorities, config.cluster_id, now)
+        .map_err(|error| CliError::usage(format!("--cert: {}", with_causes(&error))))
 }
 
 pub(crate) async fn from_data_dir(context: &Context, args: FromDataDirArgs) -> CommandResult {
@@ -302,21 +311,22 @@ pub(crate) async fn from_data_dir(context: &Context, args: FromDataDirArgs) -> C
     let Salvaged { snapshot, meta, cluster, root_check, damage, .. } =
         salvage(StdFs.into(), &args.data_dir, work.path()).map_err(failed)?;
 
-    // The server's own backup key is not used: the disk may lack it, or have that of an earlier
-    // root key. The holder of the root key vouches for the disk instead.
-    let needed = RootKeyId::of(&root_check);
-    let root = args.root_key.load(context, needed)?;
+    // The backup is signed with a backup key that is issued from the root key, so the holder of the
+    // root key vouches for the disk. The server's own backup key is not used, because the disk may
+    // lack it, or it may belong to an earlier root key.
+    let needed_id = RootKeyId::of(&root_check);
+    let root = args.root_key.load(context, needed_id)?;
     if root.check(cluster, &root_check).is_err() {
         let message =
-            format!("the data directory needs root key {needed}, which is not the given one");
+            format!("the data directory needs root key {needed_id}, which is not the given one");
         return Err(CliError::usage(message));
     }
 
-    let key =
-        BackupKey::issue(&root, cluster, NodeId::new(0), &mut system_rng()).map_err(failed)?;
-    let pieces =
-        BackupStream::new(&key, snapshot, meta.audit, SystemClock.now()).map_err(failed)?;
-    let pieces = pieces.map(|piece| piece.map(bytes::Bytes::from).map_err(failed));
+    let key = BackupKey::issue(&root, cluster, NodeId::new(NO_NODE), &mut system_rng())
+        .map_err(failed)?;
+    let pieces = BackupStream::new(&key, snapshot, meta.audit, SystemClock.now())
+        .map_err(failed)?
+        .map(|piece| piece.map(bytes::Bytes::from).map_err(failed));
     location.put(&name, futures::stream::iter(pieces)).await?;
 
     if let Some(damage) = damage {
@@ -340,8 +350,9 @@ pub(crate) async fn from_data_dir(context: &Context, args: FromDataDirArgs) -> C
 pub(crate) struct RestoredState {
     log_index: u64,
     newest_command_ms: u64,
-    /// If the backup is of a restored cluster that was not confirmed, the time of that cluster's
-    /// backup. The changes since then still have to be repeated.
+    /// Set if the backup was taken of a cluster that was itself restored and not yet confirmed. The
+    /// value is the time of the state that this earlier restore brought back. The changes since
+    /// that time still have to be repeated.
     unconfirmed_since_ms: Option<u64>,
     /// The node that signed; `None` if the backup was created from a data directory.
     signed_by: Option<u64>,
@@ -388,30 +399,17 @@ impl Show for RestoredView {
         }
 
         let state = &self.state;
-        let origin = state.signed_by.map_or_else(
-            || {
-                "The backup is of one server's disk. The other servers may have acknowledged \
-                 more."
-                    .to_owned()
-            },
-            |node| {
-                format!(
-                    "The backup was signed by node {node}. Do not use it if that server's disk was \
-                 stolen before the root key was replaced."
-                )
-            },
-        );
-        let unconfirmed = state.unconfirmed_since_ms.map(|since| {
-            format!(
-                "The backup is of a restored cluster that was not confirmed: repeat the changes \
-                 since {} too.",
-                time(since)
-            )
-        });
-        let no_list = "To list the changes to repeat, run `holdfast backup verify` with \
-             --audit-file and an audit export or feed file.";
+        let origin = match state.signed_by {
+            Some(node) => format!(
+                "The backup was signed by node {node}. Do not use it if that server's disk was \
+                         stolen before the root key was replaced."
+            ),
+            None => "The backup is of one server's disk. The other servers may have acknowledged \
+                             more."
+                .to_owned(),
+        };
 
-        let output = output
+        output = output
             .line(format!(
                 "node {} has the state as it was at {} (log index {}). What came after that is \
                  missing. Agents send their newer keys again, unless the escrow key was rotated \
@@ -426,13 +424,20 @@ impl Show for RestoredView {
                 state.devices, state.keys, state.suite
             ))
             .line(format!("The backup, and so the restored cluster, is in {} mode.", state.mode))
-            .line(origin)
-            .lines(unconfirmed)
-            .lines(
-                state
-                    .had_automatic_deletion
-                    .then(|| format!("The backup's setting {REMOVED_SETTING_NOTICE}.")),
-            )
+            .line(origin);
+
+        if let Some(since) = state.unconfirmed_since_ms {
+            output = output.line(format!(
+                "The backup is of a restored cluster that was not confirmed: repeat the changes \
+                             since {} too.",
+                time(since)
+            ));
+        }
+        if state.had_automatic_deletion {
+            output = output.line(format!("The backup's setting {REMOVED_SETTING_NOTICE}."));
+        }
+
+        output = output
             .line(
                 "All enrolment tokens are revoked. So are the tokens of service accounts. The \
                  keys of devices that enrolled after the backup need an approval until you add \
@@ -447,10 +452,14 @@ impl Show for RestoredView {
                 "If this is a test, fence nothing, and isolate this host: it has production's \
                  settings for mail, backups and audit records.",
             );
-        let output = self
-            .missing
-            .add_to(output)
-            .lines(self.missing.changes.is_none().then(|| no_list.to_owned()));
+
+        output = self.missing.add_to(output);
+        if self.missing.changes.is_none() {
+            output = output.line(
+                "To list the changes to repeat, run `holdfast backup verify` with --audit-file \
+                         and an audit export or feed file.",
+            );
+        }
 
         self.add_next_steps(output)
     }

@@ -73,8 +73,8 @@ impl std::str::FromStr for PeerAddressArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || "must be NODE=PEER_HOST:PORT".to_owned();
-        let (node, address) = text.split_once('=').ok_or_else(bad)?;
+        let (node, address) =
+            text.split_once('=').ok_or_else(|| "must be NODE=PEER_HOST:PORT".to_owned())?;
         let address = address.parse::<Address>().map_err(|error| error.problem.to_string())?;
         Ok(Self { node: node.parse()?, address: address.to_string() })
     }
@@ -87,7 +87,7 @@ pub(crate) fn run(args: ServerArgs, printer: Printer) -> u8 {
         Some(ServerCommand::Config(command)) => finish(config::run(command, printer), printer),
         Some(ServerCommand::SetAddress(args)) => finish(set_address(*args, printer), printer),
         Some(ServerCommand::FenceStatus(config)) => {
-            finish(fence::status(*config, printer), printer)
+            finish(fence::print_status(*config, printer), printer)
         }
         Some(ServerCommand::Unfence(config)) => finish(fence::undo(*config, printer), printer),
     }
@@ -106,21 +106,25 @@ fn supported_version() -> StateVersion {
 
 fn set_address(args: SetAddressArgs, printer: Printer) -> CommandResult {
     let config = args.sources.load().map_err(|error| CliError::usage(error.to_string()))?;
-    let failed = |error: &dyn std::error::Error| CliError::failed(with_causes(error));
-    if Addresses::read(&StdFs.into(), &config.data_dir).map_err(|error| failed(&error))?.is_none() {
+    let error_with_causes = |error: &dyn std::error::Error| CliError::failed(with_causes(error));
+    if Addresses::read(&StdFs.into(), &config.data_dir)
+        .map_err(|error| error_with_causes(&error))?
+        .is_none()
+    {
         let message = format!("{}: no server of a cluster has run here", config.data_dir.display());
         return Err(CliError::failed(message));
     }
 
     let expected = ExpectedIdentity { cluster: config.cluster_id, node: config.node_id };
     // Fails if the server is running, because it holds the directory's lock.
-    let data_dir = DataDir::open_or_create(StdFs, &config.data_dir, expected);
-    let data_dir = data_dir.map_err(|error| failed(&error))?;
+    let data_dir = DataDir::open_or_create(StdFs, &config.data_dir, expected)
+        .map_err(|error| error_with_causes(&error))?;
 
-    let mut addresses = data_dir.addresses().map_err(|error| failed(&error))?;
-    let recorded: Vec<_> = addresses.recorded().map(|(id, at)| (id, at.to_owned())).collect();
+    let mut addresses = data_dir.addresses().map_err(|error| error_with_causes(&error))?;
+    let members: Vec<_> =
+        addresses.recorded().map(|(id, address)| (id, address.to_owned())).collect();
     for PeerAddressArg { node, address } in args.nodes {
-        let id = node.id_among(&recorded)?;
+        let id = node.id_among(&members)?;
         if id == config.node_id && address != config.peer_address {
             let message = format!(
                 "this server is node {id}, and its configuration says peer_address = {:?}: \
@@ -130,16 +134,16 @@ fn set_address(args: SetAddressArgs, printer: Printer) -> CommandResult {
             return Err(CliError::usage(message));
         }
 
-        if !addresses.set_override(id, &address) {
-            let members: Vec<_> = addresses.recorded().map(|(id, _)| id.to_string()).collect();
-            let message =
-                format!("node {id} is not a member; the members are {}", members.join(", "));
+        let is_member = addresses.set_override(id, &address);
+        if !is_member {
+            let ids: Vec<_> = addresses.recorded().map(|(id, _)| id.to_string()).collect();
+            let message = format!("node {id} is not a member; the members are {}", ids.join(", "));
             return Err(CliError::new(Exit::NotFound, message));
         }
     }
 
     let members = member_addresses(&addresses)?;
-    data_dir.save_addresses(&addresses).map_err(|error| failed(&error))?;
+    data_dir.save_addresses(&addresses).map_err(|error| error_with_causes(&error))?;
     printer.print(&MemberAddressesView { members })?;
     Ok(Exit::Ok)
 }
@@ -147,11 +151,11 @@ fn set_address(args: SetAddressArgs, printer: Printer) -> CommandResult {
 /// Returns all cluster members with their peer addresses, including overrides. Fails if two have
 /// the same address.
 fn member_addresses(addresses: &Addresses) -> Result<Vec<MemberAddressView>, CliError> {
-    let mut taken = BTreeMap::new();
+    let mut nodes_by_address = BTreeMap::new();
     let mut members = Vec::new();
     for (id, recorded) in addresses.recorded() {
         let address = addresses.override_for(id, recorded).unwrap_or(recorded);
-        if let Some(other) = taken.insert(address.to_owned(), id) {
+        if let Some(other) = nodes_by_address.insert(address.to_owned(), id) {
             let message = format!("node {other} and node {id} can't both be at {address}");
             return Err(CliError::usage(message));
         }

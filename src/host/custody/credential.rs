@@ -30,23 +30,10 @@ pub(crate) fn has_tpm() -> bool {
     Path::new("/dev/tpmrm0").exists() || std::env::var_os("SYSTEMD_TPM2_DEVICE").is_some()
 }
 
-/// Encrypts the root key with the TPM and systemd's host key. Returns the credential only after it
-/// has been decrypted again.
+/// Encrypts the root key with the TPM and systemd's host key. Returns the credential only after a
+/// test decryption has succeeded.
 pub(crate) fn encrypt(root: &RootKey) -> Result<Vec<u8>, CliError> {
-    let plain = root.expose_file_text();
-    let name = format!("--name={NAME}");
-    let round_trip = || {
-        // Firmware does not extend PCR 16, so no update changes it. systemd 252 cannot decrypt a
-        // credential that is bound to no PCR at all.
-        let args = ["encrypt", &name, "--with-key=host+tpm2", "--tpm2-pcrs=16"];
-        let encrypted = systemd_creds(&args, plain.as_bytes())?;
-        if systemd_creds(&["decrypt", &name], &encrypted)?.as_slice() != plain.as_bytes() {
-            return Err("systemd-creds decrypts its credential to other bytes".to_owned());
-        }
-        Ok(encrypted.to_vec())
-    };
-
-    round_trip().map_err(|reason: String| {
+    encrypt_and_verify(root).map_err(|reason| {
         CliError::failed(format!(
             "the TPM can't be used: {reason}; it needs systemd 251 or later, and the libraries \
              listed under \"Encrypt the root key with a TPM\" in the manual"
@@ -54,19 +41,28 @@ pub(crate) fn encrypt(root: &RootKey) -> Result<Vec<u8>, CliError> {
     })
 }
 
+/// Encrypts the root key, and checks that the credential decrypts to the same bytes.
+fn encrypt_and_verify(root: &RootKey) -> Result<Vec<u8>, String> {
+    let plain = root.expose_file_text();
+    let name = format!("--name={NAME}");
+
+    // systemd 252 cannot decrypt a credential that is bound to no PCR at all. PCR 16 is chosen
+    // because firmware does not extend it, so no update changes its value.
+    let args = ["encrypt", &name, "--with-key=host+tpm2", "--tpm2-pcrs=16"];
+    let encrypted = run_systemd_creds(&args, plain.as_bytes())?;
+
+    let decrypted = run_systemd_creds(&["decrypt", &name], &encrypted)?;
+    if decrypted.as_slice() != plain.as_bytes() {
+        return Err("systemd-creds decrypts its credential to other bytes".to_owned());
+    }
+
+    Ok(encrypted.to_vec())
+}
+
 /// Decrypts the stored credential with this name, which only root can do.
 pub(super) fn load(name: &Path) -> Result<RootKey, CliError> {
     let file = path(name);
-    let load = || {
-        let encrypted =
-            text::read(&file, MAX_CREDENTIAL_BYTES).map_err(|error| error.to_string())?;
-        let args = ["decrypt", &format!("--name={}", name.display())];
-        let plain = systemd_creds(&args, encrypted.as_bytes())?;
-        RootKey::parse(str::from_utf8(&plain).unwrap_or_default())
-            .map_err(|fault| fault.to_string())
-    };
-
-    load().map_err(|reason: String| {
+    decrypt(&file, name).map_err(|reason| {
         CliError::failed(format!(
             "{}: {reason}; decrypting the root key needs root and this host's TPM (see \"Encrypt \
              the root key with a TPM\" in the manual)",
@@ -75,23 +71,38 @@ pub(super) fn load(name: &Path) -> Result<RootKey, CliError> {
     })
 }
 
-/// Runs systemd-creds as a filter. The input must fit into the buffer of a pipe.
-fn systemd_creds(args: &[&str], input: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
-    let failed = |error| format!("systemd-creds: {error}");
+/// Reads a credential from its file, and decrypts the root key in it.
+fn decrypt(file: &Path, name: &Path) -> Result<RootKey, String> {
+    let encrypted = text::read(file, MAX_CREDENTIAL_BYTES).map_err(|error| error.to_string())?;
+    let args = ["decrypt", &format!("--name={}", name.display())];
+    let plain = run_systemd_creds(&args, encrypted.as_bytes())?;
+    RootKey::parse(str::from_utf8(&plain).unwrap_or_default()).map_err(|fault| fault.to_string())
+}
+
+/// Runs systemd-creds with `input` as its standard input, and returns its standard output. The
+/// input must fit into the buffer of a pipe, because it is written completely before any output is
+/// read.
+fn run_systemd_creds(args: &[&str], input: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
+    let error_message = |error| format!("systemd-creds: {error}");
     let mut command = Command::new("systemd-creds");
     command.args(args).args(["-", "-"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
 
-    let mut child = command.spawn().map_err(failed)?;
-    let written = child.stdin.take().map(|mut stdin| stdin.write_all(input));
-    let ended = child.wait_with_output().map_err(failed)?;
-    let output = Zeroizing::new(ended.stdout);
+    let mut child = command.spawn().map_err(error_message)?;
+    let write_result = match child.stdin.take() {
+        Some(mut stdin) => stdin.write_all(input),
+        None => Ok(()),
+    };
+    let output = child.wait_with_output().map_err(error_message)?;
+    let stdout = Zeroizing::new(output.stdout);
 
-    if !ended.status.success() {
-        let reason = String::from_utf8_lossy(&ended.stderr);
+    if !output.status.success() {
+        let reason = String::from_utf8_lossy(&output.stderr);
         return Err(format!("systemd-creds: {}", reason.trim().replace('\n', " ")));
     }
 
-    written.transpose().map_err(failed)?;
-    Ok(output)
+    // A write error is reported only now, because a failure of systemd-creds has the more useful
+    // message.
+    write_result.map_err(error_message)?;
+    Ok(stdout)
 }

@@ -47,13 +47,17 @@ pub(crate) fn is_on_this_host(path: &Path) -> Result<bool, CliError> {
     let in_memory = is_in_memory(dir).map_err(|error| unusable(dir, error))?;
 
     let mut host_dirs = mounted_at_boot()?;
-    // Other mounts are not examined, because one of them may hang.
+    // Only the mount points above `dir` are examined, because examining an unrelated mount could
+    // hang.
     host_dirs.retain(|mount| dir.starts_with(mount));
     host_dirs.extend(HOST_DIRECTORIES.map(PathBuf::from));
 
-    let shares_device =
-        |host_dir: &PathBuf| host_dir.metadata().is_ok_and(|metadata| metadata.dev() == device);
-    Ok(in_memory || host_dirs.iter().any(shares_device))
+    Ok(in_memory || host_dirs.iter().any(|host_dir| is_on_device(host_dir, device)))
+}
+
+/// Returns true if `path` exists and is on this device.
+fn is_on_device(path: &Path, device: u64) -> bool {
+    path.metadata().is_ok_and(|metadata| metadata.dev() == device)
 }
 
 /// Returns the mount points that `/etc/fstab` lists without the option `noauto`.
@@ -64,15 +68,19 @@ fn mounted_at_boot() -> Result<Vec<PathBuf>, CliError> {
         read => read.map_err(|error| unusable(path, error))?,
     };
 
-    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let mounts = entries.filter_map(|line| {
+    let mut mounts = Vec::new();
+    for line in table.lines().filter(|line| !line.trim_start().starts_with('#')) {
+        // The fields are: device, mount point, type, options. A space in a mount point is written
+        // as `\040`.
         let mut fields = line.split_whitespace();
-        let mount = fields.nth(1)?;
+        let Some(mount) = fields.nth(1) else { continue };
         let options = fields.nth(1).unwrap_or_default();
-        let at_boot = options.split(',').all(|option| option != "noauto");
-        at_boot.then(|| mount.replace("\\040", " ").into())
-    });
-    Ok(mounts.collect())
+        if options.split(',').all(|option| option != "noauto") {
+            mounts.push(PathBuf::from(mount.replace("\\040", " ")));
+        }
+    }
+
+    Ok(mounts)
 }
 
 /// Fails if a copy at `path` would be lost together with this host.
@@ -94,30 +102,23 @@ pub(crate) struct RootKeyCopy {
 }
 
 impl RootKeyCopy {
-    /// Reads a copy from its medium, bypassing the page cache. Any mode is accepted, because the
-    /// file systems of removable media often have none.
+    /// Reads a copy from its medium, bypassing the page cache. The file's permissions are not
+    /// checked, because the file systems of removable media often do not support permissions.
     pub(crate) fn read(path: &Path) -> Result<Self, CliError> {
-        let read = || {
-            let file = File::open(path)?;
-            if file.metadata()?.is_file() {
-                rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
-            }
-            text::read_from(file, MAX_FILE_BYTES)
-        };
-
-        let text = read().map_err(|error: std::io::Error| unusable(path, error))?;
+        let text = read_uncached(path).map_err(|error| unusable(path, error))?;
         Ok(Self { path: path.to_owned(), text })
     }
 
     /// Reads a copy from standard input. On a terminal, prompts for it without echo.
     pub(crate) fn read_stdin() -> Result<Self, CliError> {
         let name = Path::new("standard input");
-        let text = if std::io::stdin().is_terminal() {
+        let input = if std::io::stdin().is_terminal() {
             rpassword::prompt_password("Root key (the line in root.key): ").map(Into::into)
         } else {
             text::read_from(std::io::stdin().lock(), MAX_FILE_BYTES)
         };
-        Ok(Self { path: name.to_owned(), text: text.map_err(|error| unusable(name, error))? })
+        let text = input.map_err(|error| unusable(name, error))?;
+        Ok(Self { path: name.to_owned(), text })
     }
 
     /// Returns true if the copy needs a passphrase. It may then be kept on a server's own disk.
@@ -141,6 +142,15 @@ impl RootKeyCopy {
             self.parse()
         }
     }
+}
+
+/// Reads a root key file, bypassing the page cache.
+fn read_uncached(path: &Path) -> std::io::Result<Zeroizing<String>> {
+    let file = File::open(path)?;
+    if file.metadata()?.is_file() {
+        rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
+    }
+    text::read_from(file, MAX_FILE_BYTES)
 }
 
 /// Reads an unencrypted copy from its medium.

@@ -1,9 +1,9 @@
 //! The durable record of logins to a token, which prevents a refused PIN from being tried again.
 //!
 //! Tokens lock or erase themselves after a few wrong PINs, and both the server and systemd retry
-//! without limit. A file is therefore created before each login. It is removed if the token accepts
-//! the PIN, and renamed if the token refuses it, which needs no free space. The record contains
-//! nothing that is derived from the PIN.
+//! without limit. A marker file is therefore created before each login. If the token accepts the
+//! PIN, the file is removed. If the token refuses the PIN, the file is renamed, which works even on
+//! a full disk. The record contains nothing that is derived from the PIN.
 
 use std::fs::File;
 use std::io;
@@ -33,8 +33,9 @@ impl PinRecord {
     /// Locks the record next to the file `wrapped`. Fails if a [`LoginFailure`] is recorded.
     pub(super) fn open(wrapped: &Path) -> Result<Self, CliError> {
         let path = parent(wrapped);
-        let dir =
-            File::open(path).and_then(|dir| dir.lock().map(|()| dir)).map_err(failed(path))?;
+        let dir = File::open(path).map_err(failed(path))?;
+        dir.lock().map_err(failed(path))?;
+
         let unanswered = wrapped.with_added_extension("login-unanswered");
         let record = Self { dir, wrapped: wrapped.to_owned(), unanswered };
 
@@ -48,8 +49,8 @@ impl PinRecord {
         Ok(record)
     }
 
-    /// Records that a login begins. Fails if an earlier login got no answer and the token has
-    /// counted a failure, because the token may then have refused that PIN.
+    /// Records that a login begins. Fails if an earlier login got no answer and the token reports a
+    /// failed login, because that earlier login may have been refused for its PIN.
     pub(super) fn begin(&self, token_counts_failures: bool) -> Result<(), CliError> {
         match File::create_new(&self.unanswered) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && token_counts_failures => {
@@ -64,8 +65,8 @@ impl PinRecord {
 
     /// Records that the token has accepted the PIN.
     pub(super) fn accept(&self) -> Result<(), CliError> {
-        let removed = std::fs::remove_file(&self.unanswered).and_then(|()| self.dir.sync_all());
-        removed.map_err(failed(&self.unanswered))
+        std::fs::remove_file(&self.unanswered).map_err(failed(&self.unanswered))?;
+        self.dir.sync_all().map_err(failed(&self.unanswered))
     }
 
     /// Records that the login has failed, and returns the error to report.

@@ -1,8 +1,8 @@
 //! `holdfast root-key wrap` and `unwrap`: the root key, encrypted to a key in a PKCS #11 token.
 //!
 //! The server runs `unwrap` as its `auto_unseal_command`, so the vendor's library is never loaded
-//! into the server's process. RSA-OAEP without a label is the only mechanism that all tested tokens
-//! have (docs/decisions/root-key.md).
+//! into the server's process. RSA-OAEP without a label is used because it is the only mechanism
+//! that all tested tokens support (docs/decisions/root-key.md).
 
 use std::fs::File;
 use std::io::IsTerminal as _;
@@ -61,27 +61,47 @@ pub(crate) struct TokenArgs {
     wrapped: PathBuf,
 }
 
-/// A hash function for both OAEP and MGF1. Some tokens cannot use different ones.
+/// A hash function that is used for both OAEP and MGF1, because some tokens cannot use two
+/// different hash functions.
 struct OaepHash {
     name: &'static str,
     software: &'static OaepAlgorithm,
-    token: (MechanismType, PkcsMgfType),
+    token_digest: MechanismType,
+    token_mask: PkcsMgfType,
 }
 
-/// The hash functions in order of preference. OAEP does not depend on collision resistance, and
-/// some tokens have only SHA-1.
+/// The hash functions in order of preference. SHA-1 is included because some tokens support nothing
+/// else. That is safe, because OAEP does not depend on collision resistance.
 static HASHES: [OaepHash; 2] = [
     OaepHash {
         name: "sha256",
         software: &OAEP_SHA256_MGF1SHA256,
-        token: (MechanismType::SHA256, PkcsMgfType::MGF1_SHA256),
+        token_digest: MechanismType::SHA256,
+        token_mask: PkcsMgfType::MGF1_SHA256,
     },
     OaepHash {
         name: "sha1",
         software: &OAEP_SHA1_MGF1SHA1,
-        token: (MechanismType::SHA1, PkcsMgfType::MGF1_SHA1),
+        token_digest: MechanismType::SHA1,
+        token_mask: PkcsMgfType::MGF1_SHA1,
     },
 ];
+
+/// A root key that is encrypted to the key pair in a token.
+struct WrappedKey {
+    hash: &'static OaepHash,
+    ciphertext: Vec<u8>,
+}
+
+impl WrappedKey {
+    /// Parses the line in the file of a wrapped root key.
+    fn parse(line: &str) -> Option<Self> {
+        let (name, encoded) = line.trim().strip_prefix(PREFIX)?.split_once(':')?;
+        let hash = HASHES.iter().find(|hash| hash.name == name)?;
+        let ciphertext = STANDARD.decode(encoded).ok()?;
+        Some(Self { hash, ciphertext })
+    }
+}
 
 #[derive(Serialize)]
 struct WrappedView {
@@ -103,11 +123,12 @@ pub(crate) fn wrap(args: &TokenArgs, printer: Printer) -> CommandResult {
     StdFs.check_owner(&args.wrapped).map_err(|error| CliError::failed(error.to_string()))?;
     let root = offline_copy::read_stdin()?;
 
-    let (hash, ciphertext) = with_token(args, |token| token.encrypt(&root))?;
+    let WrappedKey { hash, ciphertext } = with_token(args, |token| token.encrypt(&root))?;
 
     let line = format!("{PREFIX}{}:{}\n", hash.name, STANDARD.encode(ciphertext));
-    // Only a server can tell whether this is the cluster's root key, so an existing file may be the
-    // last copy of the right one.
+    // An existing file is never overwritten. This command cannot tell whether the new key is the
+    // cluster's root key; only a server can. The existing file may thus be the last copy of the
+    // right key.
     write_private(&args.wrapped, line.as_bytes()).map_err(|error| match error {
         PkiError::Exists(path) => CliError::usage(format!(
             "{} exists: rename it, and keep it until the server has unsealed with the new file",
@@ -129,47 +150,49 @@ pub(crate) fn unwrap(args: &TokenArgs, printer: Printer) -> CommandResult {
         ));
     }
 
-    let (hash, ciphertext) = read_wrapped(&args.wrapped)?;
+    let WrappedKey { hash, ciphertext } = read_wrapped(&args.wrapped)?;
     let root = with_token(args, |token| {
         token.decrypt(hash, &ciphertext).map_err(|error| {
             error.about(&format!("{} was not decrypted by this key", args.wrapped.display()))
         })
     })?;
 
-    printer.raw(root.expose_file_text().as_bytes())?;
+    printer.print_raw(root.expose_file_text().as_bytes())?;
     Ok(Exit::Ok)
 }
 
-fn read_wrapped(path: &Path) -> Result<(&'static OaepHash, Vec<u8>), CliError> {
-    let unusable = |reason: String| CliError::usage(format!("{}: {reason}", path.display()));
-    let line = text::read(path, MAX_FILE_BYTES).map_err(|error| unusable(error.to_string()))?;
+fn read_wrapped(path: &Path) -> Result<WrappedKey, CliError> {
+    let unusable_file_error =
+        |reason: String| CliError::usage(format!("{}: {reason}", path.display()));
+    let line =
+        text::read(path, MAX_FILE_BYTES).map_err(|error| unusable_file_error(error.to_string()))?;
 
-    let parse = || {
-        let (name, ciphertext) = line.trim().strip_prefix(PREFIX)?.split_once(':')?;
-        Some((HASHES.iter().find(|hash| hash.name == name)?, STANDARD.decode(ciphertext).ok()?))
-    };
-    parse().ok_or_else(|| unusable("is not a file from `holdfast root-key wrap`".to_owned()))
+    WrappedKey::parse(&line).ok_or_else(|| {
+        unusable_file_error("is not a file from `holdfast root-key wrap`".to_owned())
+    })
 }
 
 /// Reads the PIN. A group may read the file, because the ACL of a systemd credential appears as
 /// group permissions.
 fn read_pin(path: &Path) -> Result<AuthPin, CliError> {
-    let unusable = |reason: String| CliError::usage(format!("{}: {reason}", path.display()));
-    let file = File::open(path).map_err(|error| unusable(error.to_string()))?;
-    if file.metadata().map_err(|error| unusable(error.to_string()))?.mode() & 0o007 != 0 {
-        return Err(unusable("other users may access the PIN: run chmod o=".to_owned()));
+    let unusable_file_error =
+        |reason: String| CliError::usage(format!("{}: {reason}", path.display()));
+    let file = File::open(path).map_err(|error| unusable_file_error(error.to_string()))?;
+    let metadata = file.metadata().map_err(|error| unusable_file_error(error.to_string()))?;
+    if metadata.mode() & 0o007 != 0 {
+        return Err(unusable_file_error("other users may access the PIN: run chmod o=".to_owned()));
     }
 
-    let line =
-        text::read_from(file, MAX_FILE_BYTES).map_err(|error| unusable(error.to_string()))?;
+    let line = text::read_from(file, MAX_FILE_BYTES)
+        .map_err(|error| unusable_file_error(error.to_string()))?;
     match line.trim_end_matches(['\r', '\n']) {
-        "" => Err(unusable("contains no PIN".to_owned())),
+        "" => Err(unusable_file_error("contains no PIN".to_owned())),
         pin => Ok(pin.into()),
     }
 }
 
-/// Converts an error of the library. Its own text for a return value is a paragraph of the
-/// specification, so only the name is reported.
+/// Converts an error of the library. For a PKCS #11 return value only its name is reported, because
+/// the library's own text is a whole paragraph of the specification.
 fn failed(error: Error) -> CliError {
     CliError::failed(match error {
         Error::Pkcs11(value, function) => format!("PKCS #11: {function:?} returned {value:?}"),
@@ -192,8 +215,9 @@ const fn is_unreachable(error: &Error) -> bool {
     )
 }
 
-/// Classifies the error of a login. Not every library reports a wrong PIN as such.
-const fn failure_of(error: &Error) -> LoginFailure {
+/// Classifies the error of a login. Some libraries report a wrong PIN with another error, so an
+/// unknown error may still mean a wrong PIN.
+const fn classify_login_error(error: &Error) -> LoginFailure {
     match error {
         Error::Pkcs11(
             RvError::PinIncorrect
@@ -206,9 +230,10 @@ const fn failure_of(error: &Error) -> LoginFailure {
     }
 }
 
-/// Returns the only element of `matches`. With several, the order of the library would decide which
-/// token receives the PIN, or which key protects the root key.
-fn only<T>(matches: Vec<T>, kind: &str, label: &str) -> Result<T, CliError> {
+/// Returns the only element of `matches`. Several matches are an error, because the library's
+/// arbitrary order would otherwise decide which token receives the PIN, or which key protects the
+/// root key.
+fn require_single<T>(matches: Vec<T>, kind: &str, label: &str) -> Result<T, CliError> {
     match <[T; 1]>::try_from(matches) {
         Ok([element]) => Ok(element),
         Err(matches) if matches.is_empty() => {
@@ -234,16 +259,21 @@ fn with_token<T>(
     library.initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK)).map_err(failed)?;
 
     let result = Token::log_in(&library, args, &pin, &record).and_then(|token| work(&token));
-    // Some libraries release the resources of the device only here.
-    let finalized = library.finalize().map_err(failed);
-    result.and_then(|result| finalized.map(|()| result))
+    // Finalize even after an error, because some libraries release the device's resources only
+    // here.
+    let finalize_result = library.finalize();
+
+    let value = result?;
+    finalize_result.map_err(failed)?;
+    Ok(value)
 }
 
 /// A token to which this process is logged in.
 struct Token<'a> {
     library: &'a Pkcs11,
     slot: Slot,
-    /// The session of the login, which ends when the last session is closed.
+    /// The session in which the login was made. It is kept open, because the login ends when the
+    /// last session is closed.
     session: Session,
     key_label: &'a str,
 }
@@ -256,21 +286,23 @@ impl<'a> Token<'a> {
         record: &PinRecord,
     ) -> Result<Self, CliError> {
         let (slot, info) = find_token(library, &args.token_label)?;
-        let locked = || CliError::failed("the token is locked after too many failed logins");
+        let locked_error = || CliError::failed("the token is locked after too many failed logins");
         if info.user_pin_locked() {
-            return Err(locked());
+            return Err(locked_error());
         }
 
         let session = library.open_ro_session(slot).map_err(failed)?;
         record.begin(info.user_pin_count_low() || info.user_pin_final_try())?;
         match session.login(UserType::User, Some(pin)) {
             Ok(()) => record.accept()?,
-            // A locked token does not check the PIN. The lockout of a TPM also follows power cuts
-            // and ends with time, so the login may be repeated.
-            Err(Error::Pkcs11(RvError::PinLocked, _)) => return Err(locked()),
+            // Later logins are not blocked, because a locked token has not checked the PIN. A TPM
+            // also locks itself after power cuts and unlocks after some time, so a later login may
+            // succeed.
+            Err(Error::Pkcs11(RvError::PinLocked, _)) => return Err(locked_error()),
             Err(error) if is_unreachable(&error) => return Err(failed(error)),
             Err(error) => {
-                return Err(record.block(failure_of(&error)).about(&failed(error).to_string()));
+                let cli_error = record.block(classify_login_error(&error));
+                return Err(cli_error.about(&failed(error).to_string()));
             }
         }
 
@@ -280,7 +312,7 @@ impl<'a> Token<'a> {
     fn find_key(&self, class: ObjectClass, kind: &str) -> Result<ObjectHandle, CliError> {
         let label = Attribute::Label(self.key_label.into());
         let template = [Attribute::Class(class), Attribute::KeyType(KeyType::RSA), label];
-        only(self.session.find_objects(&template).map_err(failed)?, kind, self.key_label)
+        require_single(self.session.find_objects(&template).map_err(failed)?, kind, self.key_label)
     }
 
     fn private_key(&self) -> Result<ObjectHandle, CliError> {
@@ -295,16 +327,20 @@ impl<'a> Token<'a> {
             return Err(CliError::failed("the token does not reveal the public key"));
         };
 
-        // Tokens may pad the numbers with zeros, which the library rejects.
+        // Strip leading zeros: tokens may pad the numbers with them, and aws-lc-rs rejects such
+        // padding.
         let [n, e] = [n, e]
             .map(|number| number.iter().copied().skip_while(|byte| *byte == 0).collect::<Vec<_>>());
-        let key = PublicKeyComponents { n, e }.try_into().and_then(OaepPublicEncryptingKey::new);
-        key.map_err(|_| CliError::failed("the RSA key must be valid and have 2048 to 8192 bits"))
+        PublicKeyComponents { n, e }
+            .try_into()
+            .and_then(OaepPublicEncryptingKey::new)
+            .map_err(|_| CliError::failed("the RSA key must be valid and have 2048 to 8192 bits"))
     }
 
     /// Encrypts the root key in software, with the first hash function that the token can decrypt.
     /// Tokens do not list their hash functions, so each one is tried.
-    fn encrypt(&self, root: &RootKey) -> Result<(&'static OaepHash, Vec<u8>), CliError> {
+    fn encrypt(&self, root: &RootKey) -> Result<WrappedKey, CliError> {
+        // Fail at once if the private key is missing, instead of once for each hash function.
         self.private_key()?;
         let key = self.public_key()?;
         let plain = root.expose_file_text();
@@ -312,11 +348,12 @@ impl<'a> Token<'a> {
         let mut failures = Vec::new();
         for hash in &HASHES {
             let mut buffer = vec![0; key.ciphertext_size()];
-            let ciphertext = key.encrypt(hash.software, plain.as_bytes(), &mut buffer, None);
-            let ciphertext = ciphertext.map_err(|_| CliError::failed("RSA-OAEP has failed"))?;
+            let ciphertext = key
+                .encrypt(hash.software, plain.as_bytes(), &mut buffer, None)
+                .map_err(|_| CliError::failed("RSA-OAEP has failed"))?;
             match self.decrypt(hash, ciphertext) {
-                Ok(opened) if opened.expose_secret() == root.expose_secret() => {
-                    return Ok((hash, ciphertext.to_vec()));
+                Ok(decrypted_key) if decrypted_key.expose_secret() == root.expose_secret() => {
+                    return Ok(WrappedKey { hash, ciphertext: ciphertext.to_vec() });
                 }
                 Ok(_) => failures.push(format!("{}: another key was returned", hash.name)),
                 Err(error) => failures.push(format!("{}: {error}", hash.name)),
@@ -331,17 +368,18 @@ impl<'a> Token<'a> {
     }
 
     fn decrypt(&self, hash: &OaepHash, ciphertext: &[u8]) -> Result<RootKey, CliError> {
-        let (digest, mask) = hash.token;
-        let oaep =
-            Mechanism::RsaPkcsOaep(PkcsOaepParams::new(digest, mask, PkcsOaepSource::empty()));
+        let params =
+            PkcsOaepParams::new(hash.token_digest, hash.token_mask, PkcsOaepSource::empty());
+        let oaep = Mechanism::RsaPkcsOaep(params);
 
-        // A failed decryption leaves a session of tpm2-pkcs11 unusable, so each has its own.
+        // Each decryption uses a new session, because with tpm2-pkcs11 a failed decryption leaves
+        // its session unusable.
         let session = self.library.open_ro_session(self.slot).map_err(failed)?;
         let plain = session.decrypt(&oaep, self.private_key()?, ciphertext).map_err(failed)?;
         let plain = Zeroizing::new(plain);
 
-        let root = RootKey::parse(str::from_utf8(&plain).unwrap_or_default());
-        root.map_err(|_| CliError::failed("the plaintext is not a root key"))
+        RootKey::parse(str::from_utf8(&plain).unwrap_or_default())
+            .map_err(|_| CliError::failed("the plaintext is not a root key"))
     }
 }
 
@@ -358,5 +396,5 @@ fn find_token(library: &Pkcs11, label: &str) -> Result<(Slot, TokenInfo), CliErr
         }
     }
 
-    only(tokens, "token", label)
+    require_single(tokens, "token", label)
 }

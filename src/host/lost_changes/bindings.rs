@@ -9,7 +9,11 @@ use holdfast_state::{NetworkBinding, Store, StoreError, query};
 use serde::Serialize;
 
 /// A binding with the device that it belongs to.
-pub(super) type DeviceBinding = (DeviceId, BindingId);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DeviceBinding {
+    pub(super) device: DeviceId,
+    pub(super) id: BindingId,
+}
 
 /// A device that uses bindings for which the restored cluster will not answer.
 #[derive(Debug, Serialize)]
@@ -25,13 +29,15 @@ pub(super) struct AttendedBoot {
 pub(super) struct LostBindings {
     /// The restored bindings whose revocation is already among the changes to repeat.
     listed: BTreeSet<DeviceBinding>,
-    /// The bindings that were still in use, and that the restored cluster lacks or has to revoke.
+    /// The bindings that devices still use, but for which the restored cluster will not answer,
+    /// because it lacks them or has to revoke them.
     unanswered: BTreeSet<DeviceBinding>,
 }
 
 impl LostBindings {
-    /// Notes the next lost record, and returns the restored bindings to revoke because of it.
-    pub(super) fn note(
+    /// Processes the next lost record, and returns the bindings of the restored state that have to
+    /// be revoked because of that record.
+    pub(super) fn process_record(
         &mut self,
         state: &impl Store,
         record: &AuditRecord,
@@ -41,61 +47,77 @@ impl LostBindings {
                 self.unanswered.insert(binding);
                 Vec::new()
             }
-            (AuditAction::BindingRevoke, _, Some((device, id))) => {
-                self.unanswered.remove(&(device, id));
-                self.list(state, device, |binding| binding.key.id == id)?
+            (AuditAction::BindingRevoke, _, Some(target)) => {
+                self.unanswered.remove(&target);
+                self.select_unlisted(state, target.device, |binding| binding.key.id == target.id)?
             }
-            // The expiry that the disclosure has set is lost, and no command sets one. An imported
-            // key does not have the id that the agent gives its volume.
+            // A disclosure makes the volume's bindings expire. That expiry is lost and no command
+            // can set one, so the bindings are revoked instead. For an imported key, the bindings
+            // of all volumes are revoked, because the record's volume id is not the id that the
+            // agent uses.
             (AuditAction::Disclose, Some(device), _) => {
-                let volume = record.volume.filter(|_| record.version != KeyVersion::IMPORTED);
-                let exposed = self.list(state, device, |binding| {
+                let volume =
+                    if record.version == KeyVersion::IMPORTED { None } else { record.volume };
+                let exposed_bindings = self.select_unlisted(state, device, |binding| {
                     binding.expires_at.is_none() && volume.is_none_or(|id| id == binding.key.volume)
                 })?;
-                self.unanswered.extend(&exposed);
-                exposed
+                self.unanswered.extend(&exposed_bindings);
+                exposed_bindings
             }
             _ => Vec::new(),
         })
     }
 
-    /// Returns the selected bindings of a restored device, except those revoked or listed before.
-    fn list(
+    /// Returns the bindings of a restored device that match `is_selected`, and marks them as
+    /// listed. Bindings that are already revoked or listed are left out.
+    fn select_unlisted(
         &mut self,
         state: &impl Store,
         device: DeviceId,
         is_selected: impl Fn(&NetworkBinding) -> bool,
     ) -> Result<Vec<DeviceBinding>, StoreError> {
-        let bindings = query::bindings(state, device)?.into_iter();
-        let selected =
-            bindings.filter(|binding| binding.revoked_at.is_none() && is_selected(binding));
-        Ok(selected
-            .map(|binding| (device, binding.key.id))
-            .filter(|binding| self.listed.insert(*binding))
-            .collect())
+        let mut selection = Vec::new();
+        for binding in query::bindings(state, device)? {
+            if binding.revoked_at.is_some() || !is_selected(&binding) {
+                continue;
+            }
+
+            let device_binding = DeviceBinding { device, id: binding.key.id };
+            if self.listed.insert(device_binding) {
+                selection.push(device_binding);
+            }
+        }
+
+        Ok(selection)
     }
 
-    /// Returns the devices that stop at the prompt unless their agents bind again first.
+    /// Returns the devices whose next boot will stop at the unlock prompt, unless their agents
+    /// create a new binding first.
     pub(super) fn attended_boots(
         self,
         state: &impl Store,
     ) -> Result<Vec<AttendedBoot>, StoreError> {
         let mut by_device = BTreeMap::<_, Vec<_>>::new();
-        for (device, id) in self.unanswered {
+        for DeviceBinding { device, id } in self.unanswered {
             by_device.entry(device).or_default().push(id.to_string());
         }
 
-        let describe = |(device_id, bindings)| {
-            let name = query::device(state, device_id)?.map(|device| device.host_name.to_string());
-            Ok(AttendedBoot { device_id, host_name: name.unwrap_or_default(), bindings })
-        };
-        by_device.into_iter().map(describe).collect()
+        let mut boots = Vec::new();
+        for (device_id, bindings) in by_device {
+            let host_name = query::device(state, device_id)?
+                .map(|device| device.host_name.to_string())
+                .unwrap_or_default();
+            boots.push(AttendedBoot { device_id, host_name, bindings });
+        }
+
+        Ok(boots)
     }
 }
 
 /// Returns the binding that a record names.
 fn binding_of(record: &AuditRecord) -> Option<DeviceBinding> {
-    record.device.zip(record.details.get(Detail::Binding)?.parse().ok())
+    let id = record.details.get(Detail::Binding)?.parse().ok()?;
+    Some(DeviceBinding { device: record.device?, id })
 }
 
 /// Returns true if the record is that of a created or revoked binding, whatever its actor.

@@ -1,4 +1,6 @@
-//! Orders the commands so that a device's marks and removed users do not wait for its placement.
+//! Orders the commands that repeat lost changes. Placing a device in its first group may have to
+//! wait for an approval, so placements come last. They then delay neither the marks on devices
+//! (such as "lost") nor the removals of users.
 
 use std::collections::BTreeSet;
 
@@ -54,8 +56,9 @@ pub(super) struct Plan<'a, S> {
     state: &'a S,
     reversals: Reversals,
     rows: Vec<LostChange>,
-    /// The additions of the `unplaced` devices to groups. They follow all other rows, so that the
-    /// keys need an approval until the marks and the removals of users are back.
+    /// The commands that add the `unplaced` devices to groups. They run after all other rows: the
+    /// keys of an unplaced device need an approval, which protects them until the marks and the
+    /// removals of users have been repeated.
     placements: Vec<LostChange>,
     /// The groups that are under dual control in the state or in a lost change.
     dual_control: BTreeSet<String>,
@@ -74,12 +77,15 @@ pub(super) struct Plan<'a, S> {
 impl<'a, S: Store> Plan<'a, S> {
     /// Creates an empty plan for the restored `state`.
     pub(super) fn new(state: &'a S, reversals: Reversals) -> Result<Self, StoreError> {
-        let policy = query::disclosure_policy(state)?;
-        let dual_control = policy.into_iter().flat_map(|record| record.policy.parts().dual_control);
+        let dual_control = query::disclosure_policy(state)?
+            .into_iter()
+            .flat_map(|record| record.policy.parts().dual_control)
+            .map(|group| group.to_string())
+            .collect();
 
         Ok(Self {
             state,
-            dual_control: dual_control.map(|group| group.to_string()).collect(),
+            dual_control,
             reversals,
             rows: Vec::new(),
             placements: Vec::new(),
@@ -93,7 +99,9 @@ impl<'a, S: Store> Plan<'a, S> {
 
     /// Returns the commands in the order in which they have to run.
     pub(super) fn into_rows(mut self) -> Vec<LostChange> {
-        // The first group places a device, so its dual control must not come later.
+        // A device counts as placed as soon as it is in its first group. Additions to groups under
+        // dual control therefore come first (`false` sorts before `true`), so that a device is
+        // never placed without its dual control.
         self.placements.sort_by_key(|row| {
             !row.details.get(Detail::Group).is_some_and(|group| self.dual_control.contains(group))
         });
@@ -115,7 +123,10 @@ impl<'a, S: Store> Plan<'a, S> {
 
         let has_certificate = record.details.has(Detail::Certificate);
         let registers = matches!(record.action, Enrol | DeviceRegister)
-            || record.action == GroupAdd && has_certificate;
+            || (record.action == GroupAdd && has_certificate);
+
+        // A reversed change is not repeated. A registration is always repeated, because only its
+        // addition to a group can be reversed, which `add_to_group` checks.
         if !registers && self.reversals.is_reversed(record) {
             return Ok(());
         }
@@ -124,7 +135,8 @@ impl<'a, S: Store> Plan<'a, S> {
         if matches!(record.action, DeviceLost | DeviceRetire | HoldPlace) {
             self.add_claims(record)?;
         }
-        if self.is_marked_already(record)? {
+        let is_marked_already = self.note_mark(record)?;
+        if is_marked_already {
             return Ok(());
         }
 
@@ -152,15 +164,19 @@ impl<'a, S: Store> Plan<'a, S> {
         Ok(())
     }
 
-    /// Registers the keys and the name that a device had when it was marked, unless the state has a
-    /// report with them all.
+    /// Adds a command that registers the key ids and the host name that a device had when it was
+    /// marked. The command is not needed if the restored state already has all of them for that
+    /// device.
     fn add_claims(&mut self, record: &AuditRecord) -> Result<(), StoreError> {
         let Some(id) = record.device else { return Ok(()) };
         let device = query::device(self.state, id)?;
 
-        let volume_with = |key: &str| device.as_ref()?.volume_with(key.parse().ok()?);
-        let lacks_key =
-            record.details.all(Detail::KeyIds).iter().any(|key| volume_with(key).is_none());
+        let lacks_key = record.details.all(Detail::KeyIds).iter().any(|key| {
+            match (&device, key.as_str().parse()) {
+                (Some(device), Ok(key)) => device.volume_with(key).is_none(),
+                _ => true,
+            }
+        });
         let has_name = record.host_name.is_empty()
             || id.is_name_derived()
             || device.is_some_and(|device| device.host_name == record.host_name);
@@ -171,16 +187,19 @@ impl<'a, S: Store> Plan<'a, S> {
         Ok(())
     }
 
-    /// Notes the mark that a record sets. Returns true if the device still has that mark, because
-    /// its lifting was reversed and is not repeated. The servers would refuse a second mark.
-    fn is_marked_already(&mut self, record: &AuditRecord) -> Result<bool, StoreError> {
+    /// Notes the mark (lost, or legal hold) that a record sets. Returns true if the device already
+    /// has that mark, in which case the servers would refuse to set it again. This happens if the
+    /// mark was lifted and set again, because the reversed lifting is not repeated.
+    fn note_mark(&mut self, record: &AuditRecord) -> Result<bool, StoreError> {
         Ok(match (record.action, record.device) {
             (AuditAction::DeviceLost, Some(id)) => {
-                !self.lost.insert(id)
+                let is_first_mark = self.lost.insert(id);
+                !is_first_mark
                     || query::device(self.state, id)?.is_some_and(|device| device.lost.is_some())
             }
             (AuditAction::HoldPlace, Some(id)) => {
-                !self.held.insert(id)
+                let is_first_mark = self.held.insert(id);
+                !is_first_mark
                     || query::device(self.state, id)?.is_some_and(|device| device.hold.is_some())
             }
             _ => false,
@@ -198,15 +217,18 @@ impl<'a, S: Store> Plan<'a, S> {
 
     /// Creates the groups and the devices that a record names, if nothing else creates them.
     fn add_prerequisites(&mut self, record: &AuditRecord) -> Result<(), StoreError> {
-        // The files may lack the creation of a group, and 0.1.0 needed none.
-        let named = [Detail::Group, Detail::Groups, Detail::DualControl];
-        for group in named.into_iter().flat_map(|detail| record.details.all(detail)) {
-            if self.groups.insert(group.to_string()) && record.action != AuditAction::GroupCreate {
+        // A group may be named without a record of its creation: the files may lack that record,
+        // and version 0.1.0 did not require groups to be created.
+        let group_details = [Detail::Group, Detail::Groups, Detail::DualControl];
+        for group in group_details.into_iter().flat_map(|detail| record.details.all(detail)) {
+            let is_new = self.groups.insert(group.to_string());
+            if is_new && record.action != AuditAction::GroupCreate {
                 self.push(record, Remedy::create_group(record, group.as_str()));
             }
         }
 
-        // A device of the configured agent CA gets its record without any enrolment.
+        // A device with a certificate of the configured agent CA gets its device record without any
+        // enrolment. No lost record creates that device, so it is registered here.
         let other =
             record.details.get(Detail::OtherDevice).and_then(|id| id.parse::<DeviceId>().ok());
         let creates_record = matches!(

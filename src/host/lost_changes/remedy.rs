@@ -30,116 +30,128 @@ impl<'a> Remedy<'a> {
     pub(super) fn of(record: &'a AuditRecord) -> Option<Self> {
         use AuditAction::*;
         let is_automatic = matches!(record.caller_kind, CallerKind::Node | CallerKind::Agent);
-        // Servers and agents do their own work again, but an enrolment is lost.
-        if record.outcome != AuditOutcome::Ok
-            || is_automatic && !matches!(record.action, Enrol | EnrolAgain)
-        {
+        // After a restore, servers and agents redo their own actions, so no command is needed. The
+        // exception is an enrolment, which an agent does not repeat.
+        let is_redone = is_automatic && !matches!(record.action, Enrol | EnrolAgain);
+        if record.outcome != AuditOutcome::Ok || is_redone {
             return None;
         }
 
         let details = &record.details;
-        let run = |subcommand| Self::new(record, subcommand);
+        let remedy_with = |subcommand| Self::new(record, subcommand);
         Some(match record.action {
             // Later changes may need the new state version.
-            ClusterChange if details.has(Detail::StateVersion) => run("cluster finish-upgrade"),
-            // These change no control, are void after a restore, or have a record of their effect.
+            ClusterChange if details.has(Detail::StateVersion) => remedy_with("cluster finish-upgrade"),
+            // Each of these actions either changes no control, or is void after a restore, or has a
+            // separate record for its effect.
             LoginLink | LoginUnlock | Find | AuditRead | DeviceEvidence | Login | Logout
             | ClusterChange | NodeAdmit | Unseal | TokenRevoke | ApprovalRequest | ApprovalGrant
             | MassRecoveryPropose | ChangePropose | ChangeApprove | ChangeCancel | ChangeDue
             | DeletionCancel | OperatorRenew | GrantConfirm | UnlockChange | TpmOrder
             | ApprovalDeny | MassRecoveryConfirm | MassRecoveryStart | MassRecoveryEnd
             | ServiceTokenRevoke | BindingTest | NetworkUnlock
-            // What these need depends on the restored state, so `LostBindings` decides it.
+            // The command for these actions depends on the restored state, so `LostBindings`
+            // decides it.
             | BindingCreate | BindingRevoke
-            // These precede every backup, are refusals, or are consequences of another record.
+            // Each of these actions either precedes every backup, or is a refusal, or is a
+            // consequence of another record.
             | Bootstrap | Refuse | Report | Unreadable | Renew | RenewExpired | IdConflict
             | IdConflictEnd | InheritanceBegin | DeviceReturn | DeviceUnplaced | Erasure
             | KeyDelete | DeviceDelete | AuditArchive | PrimaryUser => return None,
-            // No second administrator could approve an ordinary grant or link at this point.
-            Grant if details.has(Detail::RootKey) => run("user appoint").appointment(),
+            // This grant was authorised with the root key, and is repeated in the same way. An
+            // ordinary grant or link would need the approval of a second administrator, and there
+            // is none at this point.
+            Grant if details.has(Detail::RootKey) => remedy_with("user appoint").appointment(),
             UserLink if details.has(Detail::RootKey) => return None,
-            Grant => run("user grant")
+            Grant => remedy_with("user grant")
                 .grantee()
                 .detail(Detail::Role)
                 .options("--group", details.all(Detail::Groups)),
-            Revoke => run("user revoke").grantee().detail(Detail::Role),
-            UserLink => run("user link").credentials(),
-            ServiceTokenIssue => run("user token create")
+            Revoke => remedy_with("user revoke").grantee().detail(Detail::Role),
+            UserLink => remedy_with("user link").credentials(),
+            ServiceTokenIssue => remedy_with("user token create")
                 .detail(Detail::Identity)
                 .duration("--ttl", Detail::Seconds),
-            Deny => run("cert deny").denial_subject().reason(),
-            Allow => run("cert allow").denial_subject(),
-            Seal => run("root-key seal").reason(),
-            Rekey if details.has(Detail::KeyShares) => run("root-key rekey")
+            Deny => remedy_with("cert deny").denial_subject().reason(),
+            Allow => remedy_with("cert allow").denial_subject(),
+            Seal => remedy_with("root-key seal").reason(),
+            Rekey if details.has(Detail::KeyShares) => remedy_with("root-key rekey")
                 .current_root_key()
                 .lacks("--share-file", "FILE", "a share of the new root key; repeat the option"),
-            Rekey => run("root-key rekey")
+            Rekey => remedy_with("root-key rekey")
                 .current_root_key()
                 .lacks("--key-file", "FILE", "a file for the new root key"),
-            Rotate => run("escrow-key rotate")
+            Rotate => remedy_with("escrow-key rotate")
                 .options("--suite", details.get(Detail::Suite))
                 .flag("--allow-downgrade", details.has(Detail::AllowDowngrade)),
-            Reseal => run("escrow-key reseal"),
+            Reseal => remedy_with("escrow-key reseal"),
             SignerRenew => {
-                run("escrow-key renew-signer").lacks("--pki", "DIR", "the PKI directory")
+                remedy_with("escrow-key renew-signer").lacks("--pki", "DIR", "the PKI directory")
             }
-            AgentCa => run("cert agent-ca create")
+            AgentCa => remedy_with("cert agent-ca create")
                 .flag("--replace", details.number(Detail::AgentCa) > Some(1)),
-            // This was only the renewal of a further certificate of the same device.
+            // This record is only the renewal of an additional certificate of the same device, so
+            // there is nothing to repeat.
             EnrolAgain if details.has(Detail::PresentedCertificate) => return None,
-            // In 0.1.0, this was a second machine under the id. It must not write to the record.
-            EnrolAgain => run("cert deny")
+            // In version 0.1.0, this record meant that a second machine had enrolled under the
+            // device's id. Its certificate is denied, so that it cannot write to the device's
+            // record.
+            EnrolAgain => remedy_with("cert deny")
                 .detail(Detail::Certificate)
                 .options("--reason", ["enrolled under the id of another device"]),
-            // This concerned one of several enrolments under an id. Repeating it for the whole
-            // device would give access to the keys of the others.
+            // This addition applied to only one of several enrolments under the same device id. The
+            // command would add the whole device, and so give access to the keys of the other
+            // enrolments.
             GroupAdd if details.has(Detail::Installation) => return None,
             TokenIssue if record.device.is_some() => return None,
-            TokenIssue => run("token create")
+            TokenIssue => remedy_with("token create")
                 .options("--group", details.get(Detail::Group))
                 .options("--count", details.get(Detail::Devices))
                 .duration("--ttl", Detail::Seconds),
-            GroupCreate => run("device group create").detail(Detail::Group),
-            GroupDelete => run("device group delete").detail(Detail::Group),
-            Enrol => run("device register").registration(),
-            DeviceRegister => run("device register").registration().claims(),
-            GroupAdd if details.has(Detail::Certificate) => run("device register").registration(),
+            GroupCreate => remedy_with("device group create").detail(Detail::Group),
+            GroupDelete => remedy_with("device group delete").detail(Detail::Group),
+            Enrol => remedy_with("device register").registration(),
+            DeviceRegister => remedy_with("device register").registration().claims(),
+            GroupAdd if details.has(Detail::Certificate) => remedy_with("device register").registration(),
             GroupAdd => Self::add_to_group(record),
-            GroupRemove => run("device group remove").detail(Detail::Group).device(),
-            // Each key of an assignment from a file has a record of its own.
+            GroupRemove => remedy_with("device group remove").detail(Detail::Group).device(),
+            // This is the summary of an assignment from a file. Each assigned key also has a record
+            // of its own, which is repeated instead.
             UserAssign if details.has(Detail::Devices) => return None,
-            UserAssign => run("device user add")
+            UserAssign => remedy_with("device user add")
                 .device()
                 .required("user", record.user.as_ref())
                 .options("--key-id", record.protector),
-            UserRemove => run("device user remove").device().required("user", record.user.as_ref()),
-            // The restored cluster does not know that the key was disclosed. An imported key does
-            // not have the id that the agent gives its volume.
+            UserRemove => remedy_with("device user remove").device().required("user", record.user.as_ref()),
+            // The restored cluster does not know that the key was disclosed, so a rotation is
+            // ordered. For an imported key no volume is given, because the record's volume id is
+            // not the id that the agent uses.
             Disclose | RotationOrder => {
-                let volume = record.volume.filter(|_| record.version != KeyVersion::IMPORTED);
-                run("device rotate").device().options("--volume", volume)
+                let volume =
+                    if record.version == KeyVersion::IMPORTED { None } else { record.volume };
+                remedy_with("device rotate").device().options("--volume", volume)
             }
-            DisclosurePolicy => run("key controls set")
+            DisclosurePolicy => remedy_with("key controls set")
                 .options("--per-hour", details.get(Detail::RequesterPerHour))
                 .options("--per-day", details.get(Detail::RequesterPerDay))
                 .options("--cluster-per-hour", details.get(Detail::ClusterPerHour))
                 .duration("--approval-ttl", Detail::ApprovalSeconds)
                 .options("--dual-control", details.all(Detail::DualControl))
                 .flag("--no-dual-control", !details.has(Detail::DualControl)),
-            ModeChange => run("cluster mode").detail(Detail::Mode),
+            ModeChange => remedy_with("cluster mode").detail(Detail::Mode),
             CompliancePolicy => {
                 let digest = details.get(Detail::PolicyDigest).unwrap_or_default();
-                run("policy set")
+                remedy_with("policy set")
                     .lacks_argument("FILE", format!("the policy with SHA-256 {digest}"))
             }
-            ExemptionRequest => run("approval exemption request").exemption(),
-            ExemptionGrant => run("approval exemption approve")
+            ExemptionRequest => remedy_with("approval exemption request").exemption(),
+            ExemptionGrant => remedy_with("approval exemption approve")
                 .exemption()
                 .options("--days", details.get(Detail::Days)),
             // A restore brings the finding back, and the device's page offers the dismissal again.
             FindingsDismiss => return None,
-            ExemptionDeny => run("approval exemption deny").exemption(),
-            Escrow => run("key escrow")
+            ExemptionDeny => remedy_with("approval exemption deny").exemption(),
+            Escrow => remedy_with("key escrow")
                 .options("--device", record.device)
                 .options("--volume", record.volume)
                 .options("--protector", record.protector)
@@ -150,50 +162,55 @@ impl<'a> Remedy<'a> {
                 .lacks("--key-file", "FILE", "a file with the recovery key, which is secret"),
             Import => match details.code(Detail::Event) {
                 Some(AuditCode::SyncForgotten) => {
-                    run("key sync").options("--forget", details.get(Detail::Source))
+                    remedy_with("key sync").options("--forget", details.get(Detail::Source))
                 }
                 Some(AuditCode::KeyReplaced) => {
-                    run("key replaced").required("key", record.protector)
+                    remedy_with("key replaced").required("key", record.protector)
                 }
-                // A comparison changes nothing, and an amendment has one record for all its keys.
+                // An event without a count of keys is not repeated: a comparison changes nothing,
+                // and an amendment is repeated from the one record that covers all its keys.
                 Some(_) if !details.has(Detail::Keys) => return None,
-                event => run("key import")
+                event => remedy_with("key import")
                     .lacks_argument("SOURCE", "the file or the system that has the keys")
                     .flag("--correct", event == Some(AuditCode::ImportCorrected))
                     .flag("--yes", true),
             },
-            // Naming the two records would give access that the original merge did not give.
-            DeviceMerge if details.has(Detail::NameMatch) => run("device merge --imported --yes"),
-            DeviceMerge => run("device merge").detail(Detail::OtherDevice).device(),
-            DeviceUnmerge => run("device unmerge").device(),
-            ClaimEnd => run("device end-claim")
+            // This merge was made by matching names, and is repeated in the same way. A merge that
+            // names the two devices explicitly would give access that the original merge did not
+            // give.
+            DeviceMerge if details.has(Detail::NameMatch) => remedy_with("device merge --imported --yes"),
+            DeviceMerge => remedy_with("device merge").detail(Detail::OtherDevice).device(),
+            DeviceUnmerge => remedy_with("device unmerge").device(),
+            ClaimEnd => remedy_with("device end-claim")
                 .device()
                 .options("--device", details.get(Detail::OtherDevice))
                 .flag("--all-devices", !details.has(Detail::OtherDevice)),
-            InheritanceEnd => run("device end-inheritance")
+            InheritanceEnd => remedy_with("device end-inheritance")
                 .required("volume", record.volume)
                 .options("--device", record.device)
                 .flag("--all-devices", record.device.is_none()),
-            DeviceRetire => run("device retire").device().reason(),
-            DeviceLost => run("device mark-lost").device().reason(),
-            DeviceFound => run("device mark-found").device().reason(),
-            HoldPlace => run("device hold").device().reason(),
-            HoldLift => run("device lift-hold").device().reason(),
-            DeletionSchedule => run("device delete").device().reason(),
-            UserErase => run("user erase")
+            DeviceRetire => remedy_with("device retire").device().reason(),
+            DeviceLost => remedy_with("device mark-lost").device().reason(),
+            DeviceFound => remedy_with("device mark-found").device().reason(),
+            HoldPlace => remedy_with("device hold").device().reason(),
+            HoldLift => remedy_with("device lift-hold").device().reason(),
+            DeletionSchedule => remedy_with("device delete").device().reason(),
+            UserErase => remedy_with("user erase")
                 .required("user", record.user.as_ref())
                 .options("--login", details.all(Detail::Logins))
                 .reason(),
             // A command that changed no value has a record that only lists the settings.
             SettingChange if details.has(Detail::Settings) => return None,
             SettingChange if details.get(Detail::Setting) == Some(REMOVED_SETTING) => return None,
-            SettingChange => run("settings set").setting(record),
+            SettingChange => remedy_with("settings set").setting(record),
         })
     }
 
     /// Returns the command that revokes a binding which the record has revoked or made expire.
-    pub(super) fn revoke_binding(record: &'a AuditRecord, (device, id): DeviceBinding) -> Self {
-        Self::new(record, "device revoke-binding").argument(device).options("--binding", [id])
+    pub(super) fn revoke_binding(record: &'a AuditRecord, binding: DeviceBinding) -> Self {
+        Self::new(record, "device revoke-binding")
+            .argument(binding.device)
+            .options("--binding", [binding.id])
     }
 
     /// Returns the command that creates a group which the record names.
@@ -217,18 +234,21 @@ impl<'a> Remedy<'a> {
         Self::register(record, device).claims()
     }
 
-    /// Returns the command for an enrolment of 0.1.0 into an existing record. It leaves the device
-    /// unplaced, because the token's group did not cover the keys that the record already had.
+    /// Returns the command that repeats an enrolment which version 0.1.0 made into an existing
+    /// device record. The command leaves the device unplaced, because the token's group did not
+    /// cover the keys that the record already had.
     pub(super) fn register_unplaced(record: &'a AuditRecord, device: DeviceId) -> Self {
         Self::register(record, device)
             .options("--certificate", record.details.get(Detail::Certificate))
     }
 
-    /// Returns true if one command changed the setting of `next` together with this remedy's. They
-    /// have to be repeated together, because the settings of a service are valid only as a whole.
+    /// Returns true if `next` is a setting change from the same original command as this remedy's
+    /// record. Both changes have to be repeated in one command, because the settings of a service
+    /// are valid only as a whole.
     pub(super) fn is_continued_by(&self, next: &AuditRecord) -> bool {
-        let command = |record: &AuditRecord| (record.action, record.log_index, record.request_id);
-        next.action == AuditAction::SettingChange && command(self.record) == command(next)
+        let command_key =
+            |record: &AuditRecord| (record.action, record.log_index, record.request_id);
+        next.action == AuditAction::SettingChange && command_key(self.record) == command_key(next)
     }
 
     /// Adds the setting that a `setting-change` record has changed.
@@ -239,8 +259,11 @@ impl<'a> Remedy<'a> {
             return self.required("setting", name).required("value", value);
         };
 
+        if value.is_empty() {
+            return self.options("--unset", [name]);
+        }
+
         let content = match SettingDefinition::of(name).map(|definition| definition.kind) {
-            _ if value.is_empty() => return self.options("--unset", [name]),
             Some(SettingKind::Secret) => "the secret",
             Some(SettingKind::File) => value,
             _ => return self.argument(name).argument(value),
@@ -264,7 +287,9 @@ impl<'a> Remedy<'a> {
 
     fn argument(mut self, value: impl fmt::Display) -> Self {
         let value = value.to_string();
-        self.needs_separator |= value.starts_with('-');
+        if value.starts_with('-') {
+            self.needs_separator = true;
+        }
         self.arguments.push(shell_quoted(value));
         self
     }
@@ -272,6 +297,8 @@ impl<'a> Remedy<'a> {
     /// Adds an option once for each value.
     fn options(mut self, name: &str, values: impl IntoIterator<Item: fmt::Display>) -> Self {
         for value in values.into_iter().map(|value| value.to_string()) {
+            // A value that begins with `-` is attached with `=`, so that it is not taken for
+            // another option.
             let separator = if value.starts_with('-') { '=' } else { ' ' };
             self.options.push(format!("{name}{separator}{}", shell_quoted(value)));
         }
@@ -279,7 +306,9 @@ impl<'a> Remedy<'a> {
     }
 
     fn flag(mut self, name: &str, is_set: bool) -> Self {
-        self.options.extend(is_set.then(|| name.to_owned()));
+        if is_set {
+            self.options.push(name.to_owned());
+        }
         self
     }
 
@@ -290,19 +319,22 @@ impl<'a> Remedy<'a> {
         format!("<{name}>")
     }
 
+    /// Adds an option whose value the record lacks, with a placeholder in place of the value.
     fn lacks(mut self, option: &str, name: &str, description: impl fmt::Display) -> Self {
         let placeholder = self.placeholder(name, description);
         self.options.push(format!("{option} {placeholder}"));
         self
     }
 
+    /// Adds a placeholder for a positional argument that the record lacks.
     fn lacks_argument(mut self, name: &str, description: impl fmt::Display) -> Self {
         let placeholder = self.placeholder(name, description);
         self.arguments.push(placeholder);
         self
     }
 
-    /// Adds an argument that the record has unless an erasure has removed it.
+    /// Adds `value` as an argument. The value is only absent if an erasure has removed it from the
+    /// record, and a placeholder is then added instead.
     fn required(self, name: &str, value: Option<impl fmt::Display>) -> Self {
         match value {
             Some(value) => self.argument(value),
@@ -332,9 +364,10 @@ impl<'a> Remedy<'a> {
     /// Adds a period in the largest unit that expresses it exactly.
     fn duration(self, option: &str, detail: Detail) -> Self {
         let text = self.record.details.number(detail).map(|seconds| {
-            let units = [(86_400, 'd'), (3600, 'h'), (60, 'm')].into_iter();
-            let mut exact = units.filter(|(size, _)| seconds.is_multiple_of(*size));
-            let (size, unit) = exact.next().unwrap_or((1, 's'));
+            let (size, unit) = [(86_400, 'd'), (3600, 'h'), (60, 'm')]
+                .into_iter()
+                .find(|(size, _)| seconds.is_multiple_of(*size))
+                .unwrap_or((1, 's'));
             format!("{}{unit}", seconds / size)
         });
         self.options(option, text)
@@ -362,10 +395,15 @@ impl<'a> Remedy<'a> {
             link.iter().any(|credential| matches!(credential.parse(), Ok(Actor::Oidc(_))));
         let description = "the file with the root key; omit the option if that key is in shares";
 
-        self.grantee()
-            .options("--link", link.iter().filter(|_| has_login || link.len() > 1))
-            .flag("--no-login", !link.is_empty() && !has_login)
-            .lacks("--key-file", "FILE", description)
+        let mut remedy = self.grantee();
+        if has_login || link.len() > 1 {
+            remedy = remedy.options("--link", link.iter());
+        }
+        remedy.flag("--no-login", !link.is_empty() && !has_login).lacks(
+            "--key-file",
+            "FILE",
+            description,
+        )
     }
 
     fn credentials(self) -> Self {
@@ -388,8 +426,9 @@ impl<'a> Remedy<'a> {
         }
     }
 
-    /// Adds the device, and its certificate and firmware UUID as far as the record has them. With a
-    /// group, the command could wait for an approval, and the device's marks would find no record.
+    /// Adds the device, and its certificate and firmware UUID if the record has them. The group is
+    /// deliberately left out. With a group, the command could wait for an approval, and the later
+    /// commands that mark the device would find no device record.
     fn registration(self) -> Self {
         let details = &self.record.details;
         self.device()
@@ -405,13 +444,14 @@ impl<'a> Remedy<'a> {
 
     fn exemption(self) -> Self {
         let record = self.record;
-        // Without its erased user, the command would exempt the whole device.
+        // If the record's user was erased, a placeholder is needed, because a command without a
+        // user would exempt the whole device.
         let may_name_user = record.subject.is_erased() && record.volume.is_none();
-        let named = match record.user.as_ref() {
+        let remedy = match record.user.as_ref() {
             None if !may_name_user => self,
             user => self.required("user", user),
         };
-        named.options("--device", record.device).options("--volume", record.volume).reason()
+        remedy.options("--device", record.device).options("--volume", record.volume).reason()
     }
 }
 
@@ -419,9 +459,10 @@ impl<'a> Remedy<'a> {
 impl fmt::Display for Remedy<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let separator = ["--".to_owned()];
-        let words: [&[String]; 3] = match self.needs_separator {
-            true => [&self.options, &separator, &self.arguments],
-            false => [&self.arguments, &self.options, &[]],
+        let words: [&[String]; 3] = if self.needs_separator {
+            [&self.options, &separator, &self.arguments]
+        } else {
+            [&self.arguments, &self.options, &[]]
         };
 
         write!(f, "holdfast {}", self.subcommand)?;

@@ -1,7 +1,8 @@
 //! Finds the lost changes that a later lost change has reversed.
 //!
-//! Such a change must not be repeated if its command can wait for an approval: the reversal would
-//! run first and do nothing, and the approval would then put the change into force.
+//! A reversed change must not be repeated if its command can wait for an approval. While the change
+//! waits, its reversal would run and have no effect. The approval would then put the change into
+//! force after all.
 
 use std::collections::BTreeMap;
 
@@ -17,23 +18,37 @@ struct Event {
 }
 
 impl Event {
-    /// Returns the event in which `action` has the object of `record`; `None` if that is erased.
+    /// Returns the event that applies `action` to the object of `record`. Returns `None` if that
+    /// object has been erased from the record.
     fn of(action: AuditAction, record: &AuditRecord) -> Option<Self> {
-        let detail = |name| record.details.get(name).map(str::to_owned);
+        let owned_detail = |name| record.details.get(name).map(str::to_owned);
         let subject = match action {
-            AuditAction::GroupAdd | AuditAction::GroupRemove => detail(Detail::Group)?,
+            AuditAction::GroupAdd | AuditAction::GroupRemove => owned_detail(Detail::Group)?,
             AuditAction::UserRemove => record.user.as_ref()?.to_string().to_lowercase(),
             AuditAction::Deny => [Detail::AgentCa, Detail::Certificate, Detail::Identity]
                 .into_iter()
-                .find_map(detail)?,
+                .find_map(owned_detail)?,
             _ => String::new(),
         };
         Some(Self { action: action.as_str(), device: record.device, subject })
     }
 }
 
-/// The time and the sequence number of the last record of each lost event.
-pub(super) struct Reversals(BTreeMap<Event, (Timestamp, u64)>);
+/// The place of a record among the lost changes.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    time: Timestamp,
+    sequence: u64,
+}
+
+impl Position {
+    const fn of(record: &AuditRecord) -> Self {
+        Self { time: record.time, sequence: record.sequence }
+    }
+}
+
+/// The position of the last record of each lost event.
+pub(super) struct Reversals(BTreeMap<Event, Position>);
 
 impl Reversals {
     /// Indexes the lost changes, which are ordered by their time and sequence number.
@@ -41,17 +56,18 @@ impl Reversals {
         let mut last = BTreeMap::new();
         for record in changes {
             if let Some(event) = Event::of(record.action, record) {
-                last.insert(event, (record.time, record.sequence));
+                last.insert(event, Position::of(record));
             }
         }
         Self(last)
     }
 
-    /// Returns true if a later change has reversed `record`. Of a registration, only the addition
-    /// to its group can be reversed.
+    /// Returns true if a later change has reversed `record`. For a registration, this only means
+    /// that the device has left the registration's group again.
     pub(super) fn is_reversed(&self, record: &AuditRecord) -> bool {
         use AuditAction::*;
-        // The servers themselves cancel a pending grant or setting that a later command replaces.
+        // Grants and settings are not listed: if one is pending, the servers themselves cancel it
+        // when a later command replaces it.
         let reversal = match record.action {
             Enrol | DeviceRegister | GroupAdd => GroupRemove,
             GroupRemove => GroupAdd,
@@ -64,6 +80,6 @@ impl Reversals {
         };
 
         let last = Event::of(reversal, record).and_then(|event| self.0.get(&event));
-        last.is_some_and(|last| *last > (record.time, record.sequence))
+        last.is_some_and(|last| *last > Position::of(record))
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the list of lost changes and of their commands.
 
 use clap::Parser as _;
-use holdfast_client::evidence::event;
+use holdfast_client::evidence::format_event;
 use holdfast_core::domain::*;
 use holdfast_state::testing::*;
 use holdfast_state::*;
@@ -25,7 +25,7 @@ fn feed_after(mut rig: Rig, change: impl FnOnce(&mut Rig)) -> Vec<String> {
     change(&mut rig);
     let cluster = rig.machine.meta().cluster.unwrap();
     let records = query::audit_records(rig.store(), 1, u64::MAX, 1000).unwrap();
-    records.iter().map(|record| event(record, cluster).unwrap()).collect()
+    records.iter().map(|record| format_event(record, cluster).unwrap()).collect()
 }
 
 fn find(state: &Rig, feeds: &[&[String]]) -> LostChanges {
@@ -396,7 +396,7 @@ fn deletion_is_listed_only_if_it_was_not_cancelled_afterwards() {
     let mut lost = LostRecords::default();
     for (sequence, body) in (100..).zip(bodies) {
         let record = AuditRecord { sequence, ..record_of(body) };
-        lost.add(state.store(), Timestamp::default(), record).unwrap();
+        lost.add_if_lost(state.store(), Timestamp::default(), record).unwrap();
     }
 
     let mut changes = LostChanges::default();

@@ -104,7 +104,7 @@ pub(crate) fn run(command: ConfigCommand, printer: Printer) -> CommandResult {
                     .map(|json| format!("{json}\n"))
                     .map_err(|error| error.to_string()),
             };
-            printer.raw(text.map_err(CliError::failed)?.as_bytes())?;
+            printer.print_raw(text.map_err(CliError::failed)?.as_bytes())?;
         }
     }
     Ok(Exit::Ok)
@@ -113,13 +113,15 @@ pub(crate) fn run(command: ConfigCommand, printer: Printer) -> CommandResult {
 /// Returns the address that the cluster has recorded for this server, if it differs from the
 /// configured one.
 fn differing_recorded_address(config: &Config) -> Result<Option<String>, CliError> {
-    let addresses = Addresses::read(&StdFs.into(), &config.data_dir);
-    let addresses = addresses.map_err(|error| CliError::failed(error.to_string()))?;
-    let addresses = addresses.unwrap_or_default();
+    let addresses = Addresses::read(&StdFs.into(), &config.data_dir)
+        .map_err(|error| CliError::failed(error.to_string()))?
+        .unwrap_or_default();
 
-    let recorded = addresses.recorded().find(|(id, _)| *id == config.node_id);
-    let recorded = recorded.map(|(_, address)| address.to_owned());
-    Ok(recorded.filter(|address| *address != config.peer_address))
+    let recorded_address = addresses
+        .recorded()
+        .find(|(id, _)| *id == config.node_id)
+        .map(|(_, address)| address.to_owned());
+    Ok(recorded_address.filter(|address| *address != config.peer_address))
 }
 
 fn load(sources: ConfigSources) -> Result<Config, CliError> {

@@ -1,8 +1,9 @@
 //! `holdfast setup check`: an end-to-end test that escrows one key as a device and discloses it as
 //! the help desk.
 //!
-//! The test key is acknowledged like any other, so it is never deleted. Every run stores the next
-//! version of one volume under [`DeviceId::SETUP_CHECK`], which listings and reports omit.
+//! The test key is acknowledged like any other key, so it is never deleted. Every run therefore
+//! stores the next key version of the same volume, under the device id [`DeviceId::SETUP_CHECK`],
+//! which listings and reports omit.
 
 use std::path::PathBuf;
 
@@ -61,7 +62,8 @@ pub(super) async fn run(context: &Context, args: &CheckArgs) -> CommandResult {
     let agent = agent.client()?;
 
     let receipt = match agent.escrow(&escrow, &key, None).await {
-        // An earlier run has stored a key.
+        // An earlier run has already stored a key. The refusal names the current version, so retry
+        // with that version.
         Err(ClientError::Refused(refusal)) if refusal.current_version.is_some() => {
             escrow.expected_version = refusal.current_version.unwrap_or_default();
             agent.escrow(&escrow, &key, None).await?
@@ -79,8 +81,8 @@ pub(super) async fn run(context: &Context, args: &CheckArgs) -> CommandResult {
         with_package: false,
         approval: None,
     };
-    let disclosed = connection.client()?.disclose(&request).await?;
-    if disclosed.recovery_key.expose_secret() != key.expose_secret() {
+    let disclosure = connection.client()?.disclose(&request).await?;
+    if disclosure.recovery_key.expose_secret() != key.expose_secret() {
         return Err(CliError::failed("the disclosed key differs from the escrowed key"));
     }
 

@@ -1,8 +1,8 @@
 //! Decides where `holdfast setup server` stores the root key.
 //!
-//! The key is encrypted with the TPM only if a copy that needs no TPM has been verified, because
-//! one firmware update can clear the TPMs of all servers. That copy is on a removable medium, or
-//! else in the PKI directory, encrypted with the passphrase of the CA keys.
+//! One firmware update can clear the TPMs of all servers. The key is therefore encrypted with the
+//! TPM only if a copy that needs no TPM has been verified. That copy is either on a removable
+//! medium, or in the PKI directory, where it is encrypted with the passphrase of the CA keys.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -63,6 +63,7 @@ impl CustodyArgs {
             offline_copy::check_location(copy).map_err(|error| error.about("--root-key-copy"))?;
         }
 
+        // Test the TPM by encrypting a throwaway key.
         if self.uses_tpm()
             && let Err(mut error) = credential::encrypt(&RootKey::generate(&mut system_rng()))
         {
@@ -85,7 +86,7 @@ impl CustodyArgs {
         let (path, read_back) = match (&self.root_key_copy, passphrase) {
             (Some(path), _) => {
                 steps.announce(format!("offline copy of the root key in {}", path.display()));
-                steps.file(path, root.expose_file_text().as_bytes(), 0o400)?;
+                steps.create_file(path, root.expose_file_text().as_bytes(), 0o400)?;
                 sync_parent(path)?;
                 (path.clone(), offline_copy::read(path)?)
             }
@@ -119,16 +120,18 @@ impl CustodyArgs {
             CliError::failed(format!("the configuration that came with the admission: {error}"))
         })?;
 
+        // `root_key_copy_check` records that an offline copy of this root key has been verified.
+        // Without that record the TPM is not used, and the key is stored unencrypted.
         let check = offline_copy::check_value(root, cluster_of(&shared)?)?;
         if !self.uses_tpm() || shared.root_key_copy_check != Some(check) {
-            host::secret(steps, "root.key", root.expose_file_text().as_bytes(), 0o400)?;
+            host::write_secret(steps, "root.key", root.expose_file_text().as_bytes(), 0o400)?;
             return Ok(PLAIN_FILE);
         }
 
         let encrypted = credential::encrypt(root)?;
         let path = credential::path(credential::NAME);
-        steps.directory(Path::new(credential::STORE), 0o700)?;
-        steps.file(&path, &encrypted, 0o600)?;
+        steps.create_directory(Path::new(credential::STORE), 0o700)?;
+        steps.create_file(&path, &encrypted, 0o600)?;
         sync_parent(&path)?;
         Ok(credential::SETTING)
     }
@@ -143,8 +146,10 @@ impl CustodyArgs {
             ));
         }
 
-        let encrypted = Pki::open(&host::etc("pki")).ok().map(|pki| pki.root_key_copy());
-        if let Some(copy) = encrypted.filter(|copy| copy.exists()) {
+        if let Ok(pki) = Pki::open(&host::etc("pki"))
+            && let copy = pki.root_key_copy()
+            && copy.exists()
+        {
             printer.progress(format!(
                 "copy {} to another machine now, and put its passphrase into a safe: if the \
                  servers or their TPMs are lost, no key can be decrypted without both",
@@ -181,8 +186,12 @@ impl CustodyArgs {
 
 /// Returns the cluster id of a configuration that has not been validated.
 pub(super) fn cluster_of(layer: &Layer) -> Result<ClusterId, CliError> {
-    let id = layer.cluster_id.as_deref().and_then(|id| id.parse().ok());
-    id.map(ClusterId::new).ok_or_else(|| CliError::usage("cluster_id: must be a UUID"))
+    layer
+        .cluster_id
+        .as_deref()
+        .and_then(|id| id.parse().ok())
+        .map(ClusterId::new)
+        .ok_or_else(|| CliError::usage("cluster_id: must be a UUID"))
 }
 
 fn verification_line(root: &RootKey, cluster: ClusterId) -> Result<String, CliError> {

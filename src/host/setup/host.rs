@@ -29,8 +29,8 @@ pub(super) const CLIENT_PORT: u16 = 7401;
 pub(super) const PORTAL_PORT: u16 = 7404;
 /// Timeout for a connection from this host to itself, after name resolution.
 const SELF_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum time for which the monitoring port of a started server may be closed, and for a member
-/// that has the state to become ready.
+/// Maximum time for which the monitoring port of a started server may stay closed. Also the maximum
+/// time for a member that has the state to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks of a server that is starting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,12 +44,17 @@ AmbientCapabilities=CAP_NET_BIND_SERVICE
 const HOOK: &str = include_str!("../../../deploy/backup/holdfast-freeze");
 /// The directories in which systemd searches for units.
 const UNITS: [&str; 3] = ["/etc/systemd/system", "/lib/systemd/system", "/usr/lib/systemd/system"];
-/// Directories of hook scripts that are called with `freeze` and `thaw`, each with the tool that
-/// calls them.
-const HOOKS: [(&str, &str); 2] = [
-    ("/etc/qemu/fsfreeze-hook.d", "qemu-guest-agent"),
-    ("/etc/vmware-tools/backupScripts.d", "open-vm-tools"),
+/// The snapshot tools for which a freeze hook is installed.
+const SNAPSHOT_TOOLS: [SnapshotTool; 2] = [
+    SnapshotTool { hook_dir: "/etc/qemu/fsfreeze-hook.d", name: "qemu-guest-agent" },
+    SnapshotTool { hook_dir: "/etc/vmware-tools/backupScripts.d", name: "open-vm-tools" },
 ];
+
+/// A tool that calls hook scripts with `freeze` and `thaw`.
+struct SnapshotTool {
+    hook_dir: &'static str,
+    name: &'static str,
+}
 
 /// Returns the path of a file in the server's configuration directory.
 pub(crate) fn etc(name: &str) -> PathBuf {
@@ -61,8 +66,8 @@ pub(super) fn is_set_up() -> bool {
     etc("server.toml").exists()
 }
 
-/// Returns true if this host's server is a cluster member. It then keeps running, regardless of how
-/// the setup ended.
+/// Returns true if this host's server is a cluster member. A member is left running, even if the
+/// setup fails or is interrupted.
 pub(super) fn has_joined() -> bool {
     Path::new(DATA).join("data/JOINED").exists()
 }
@@ -74,7 +79,8 @@ pub(super) fn stop_unless_joined() -> Result<bool, CliError> {
         return Ok(true);
     }
 
-    // The unit may not exist yet. If a running server cannot be stopped, the undo reports that.
+    // An error is ignored, because the unit may not exist yet. If a running server cannot be
+    // stopped, the rollback fails as well, and reports that.
     drop(run("systemctl", &["stop", USER]));
 
     // The cluster may have added the server just before it stopped.
@@ -113,8 +119,9 @@ pub(super) fn check() -> Result<(), CliError> {
     run("systemctl", &["--version"])
 }
 
-/// Checks that a connection to `host` arrives at this host, as the setup of a first server needs. A
-/// comparison with the host's own addresses would reject a host behind NAT.
+/// Checks that a connection to `host` arrives at this host, which the setup of a first server
+/// requires. A real connection is made, because comparing `host` with the host's own addresses
+/// would reject a host behind NAT.
 pub(super) async fn check_reaches_itself(host: &str) -> Result<(), CliError> {
     let misses_host = |reason: &dyn std::fmt::Display| {
         CliError::usage(format!(
@@ -128,19 +135,20 @@ pub(super) async fn check_reaches_itself(host: &str) -> Result<(), CliError> {
     net::resolve(host).await.map_err(|error| misses_host(&error))?;
 
     let deadline = tokio::time::Instant::now() + SELF_CONNECT_TIMEOUT;
-    let connected = tokio::time::timeout_at(deadline, net::connect(host, CLIENT_PORT)).await;
-    let connected =
-        connected.map_err(|_| misses_host(&"the TCP connection has had no response"))?;
-    let _connection = connected.map_err(|error| misses_host(&error))?;
+    let _connection = tokio::time::timeout_at(deadline, net::connect(host, CLIENT_PORT))
+        .await
+        .map_err(|_| misses_host(&"the TCP connection has had no response"))?
+        .map_err(|error| misses_host(&error))?;
 
-    let accepted = tokio::time::timeout_at(deadline, listener.accept()).await;
-    let accepted =
-        accepted.map_err(|_| misses_host(&"another host has accepted the connection"))?;
-    accepted.map(drop).map_err(|error| misses_host(&error))
+    tokio::time::timeout_at(deadline, listener.accept())
+        .await
+        .map_err(|_| misses_host(&"another host has accepted the connection"))?
+        .map_err(|error| misses_host(&error))?;
+    Ok(())
 }
 
 /// Creates the server's system user and its directories.
-pub(super) fn user(steps: &mut Steps) -> Result<(), CliError> {
+pub(super) fn create_user(steps: &mut Steps) -> Result<(), CliError> {
     steps.announce("user and directories");
     if run("id", &["-u", USER]).is_err() {
         let shell = ["--shell", "/usr/sbin/nologin", USER];
@@ -151,56 +159,61 @@ pub(super) fn user(steps: &mut Steps) -> Result<(), CliError> {
         steps.on_undo(format!("userdel {USER}"), || run("userdel", &[USER]));
     }
 
-    steps.directory(Path::new(ETC), 0o750)?;
+    steps.create_directory(Path::new(ETC), 0o750)?;
     run("chown", &["root:holdfast", ETC])
 }
 
 /// Writes a secret file with `mode` to `/etc/holdfast`, and makes the server's user its owner.
-pub(super) fn secret(
+pub(super) fn write_secret(
     steps: &mut Steps,
     name: &str,
     text: &[u8],
     mode: u32,
 ) -> Result<(), CliError> {
     let path = etc(name);
-    steps.file(&path, text, mode)?;
+    steps.create_file(&path, text, mode)?;
     run("chown", &["holdfast:holdfast", &path.display().to_string()])
 }
 
 /// Writes a world-readable file to `/etc/holdfast`.
-pub(super) fn public(steps: &mut Steps, name: &str, text: &[u8]) -> Result<(), CliError> {
-    steps.file(&etc(name), text, 0o644)
+pub(super) fn write_public(steps: &mut Steps, name: &str, text: &[u8]) -> Result<(), CliError> {
+    steps.create_file(&etc(name), text, 0o644)
 }
 
 /// Installs the systemd service, without starting it.
 pub(super) async fn install_service(steps: &mut Steps) -> Result<(), CliError> {
-    // A Ctrl-C during an earlier step takes effect here, before the server can accept a key.
+    // Yield, so that a Ctrl-C from an earlier step cancels the setup here, before the server can
+    // accept a key.
     tokio::task::yield_now().await;
 
     steps.announce("service");
     if !Path::new(PROGRAM).exists() {
         let executable = std::env::current_exe().map_err(failed(Path::new(PROGRAM)))?;
         let program = std::fs::read(&executable).map_err(failed(&executable))?;
-        steps.file(Path::new(PROGRAM), &program, 0o755)?;
+        steps.create_file(Path::new(PROGRAM), &program, 0o755)?;
     }
 
     if !UNITS.iter().any(|dir| Path::new(dir).join("holdfast.service").exists()) {
         let [local_units, ..] = UNITS;
-        steps.file(&Path::new(local_units).join("holdfast.service"), UNIT.as_bytes(), 0o644)?;
+        steps.create_file(
+            &Path::new(local_units).join("holdfast.service"),
+            UNIT.as_bytes(),
+            0o644,
+        )?;
     }
 
     let additions = Path::new("/etc/systemd/system/holdfast.service.d");
     let addition = additions.join("port-443.conf");
     if !config()?.privileged_addresses().is_empty() && !addition.exists() {
-        steps.directory(additions, 0o755)?;
-        steps.file(&addition, PRIVILEGED_PORTS.as_bytes(), 0o644)?;
+        steps.create_directory(additions, 0o755)?;
+        steps.create_file(&addition, PRIVILEGED_PORTS.as_bytes(), 0o644)?;
     }
 
     run("systemctl", &["daemon-reload"])
 }
 
 /// Installs and starts the service of a server without data. An undo deletes what it has stored.
-pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
+pub(super) async fn start_new_service(steps: &mut Steps) -> Result<(), CliError> {
     install_service(steps).await?;
 
     // An existing directory may be a mount point, so an undo removes only the data inside it.
@@ -210,7 +223,7 @@ pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
         // The server may have failed before it wrote any data.
         match std::fs::remove_dir_all(data) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed.map_err(failed(Path::new(data))),
+            result => result.map_err(failed(Path::new(data))),
         }
     });
 
@@ -229,18 +242,19 @@ pub(super) async fn is_listening(address: &str) -> bool {
 }
 
 /// Waits until the server answers on its monitoring port at `address`. A server binds that port
-/// before it opens its state, which takes longer as the state grows and has its own watchdog. Only
-/// the time with a closed port is therefore limited.
+/// first, and answers only after it has opened its state. Opening takes longer as the state grows,
+/// and the server has its own watchdog for it. The timeout therefore counts only the time during
+/// which the port is closed.
 pub(super) async fn wait_until_live(address: &str, printer: Printer) -> Result<(), CliError> {
     let mut closed_for = Duration::ZERO;
     loop {
         let reason = match http_get(address, "/livez").await {
-            Ok((200, _)) => return Ok(()),
+            Ok(response) if response.status == 200 => return Ok(()),
             Err(error) if error.kind() == ErrorKind::TimedOut => {
                 printer.progress("the server is opening its state");
                 continue;
             }
-            Ok((_, text)) => text,
+            Ok(response) => response.body,
             Err(error) => error.to_string(),
         };
 
@@ -266,27 +280,28 @@ async fn wait_for_health(
     within: Duration,
     failure: &str,
 ) -> Result<(), CliError> {
-    let answer = wait_for(page, within, || async {
+    wait_for(page, within, || async {
         match http_get(address, page).await {
-            Ok((200, _)) => Ok(()),
-            Ok((_, text)) => Err(text),
+            Ok(response) if response.status == 200 => Ok(()),
+            Ok(response) => Err(response.body),
             Err(error) => Err(error.to_string()),
         }
-    });
-    answer.await.map_err(|error| CliError::failed(format!("{failure}: {error}")))
+    })
+    .await
+    .map_err(|error| CliError::failed(format!("{failure}: {error}")))
 }
 
 /// Installs freeze hooks for the disk snapshot tools on this host.
-pub(super) fn backup_writer(steps: &mut Steps) -> Result<(), CliError> {
+pub(super) fn install_backup_writer(steps: &mut Steps) -> Result<(), CliError> {
     let mut has_tool = false;
-    for (dir, tool) in HOOKS.into_iter().filter(|(dir, _)| Path::new(dir).is_dir()) {
+    for tool in SNAPSHOT_TOOLS.iter().filter(|tool| Path::new(tool.hook_dir).is_dir()) {
         has_tool = true;
-        steps.announce(format!("backup writer, for {tool}"));
-        let hook = Path::new(dir).join("holdfast");
+        steps.announce(format!("backup writer, for {}", tool.name));
+        let hook = Path::new(tool.hook_dir).join("holdfast");
         if !hook.exists() {
-            steps.file(&hook, HOOK.as_bytes(), 0o755)?;
+            steps.create_file(&hook, HOOK.as_bytes(), 0o755)?;
         }
-        if tool == "qemu-guest-agent" && !calls_hooks() {
+        if tool.name == "qemu-guest-agent" && !qemu_runs_hooks() {
             steps.announce(
                 "note: qemu-guest-agent runs no hooks here, so that snapshots are taken of a \
                  running server. Put fsfreeze-hook=/etc/qemu/fsfreeze-hook into the section \
@@ -306,7 +321,7 @@ pub(super) fn backup_writer(steps: &mut Steps) -> Result<(), CliError> {
 
 /// Returns true if qemu-guest-agent is configured to run freeze hooks. Debian's service starts it
 /// without them.
-fn calls_hooks() -> bool {
+fn qemu_runs_hooks() -> bool {
     text::read(Path::new("/etc/qemu/qemu-ga.conf"), 1024 * 1024)
         .is_ok_and(|text| text.lines().any(|line| line.trim_start().starts_with("fsfreeze-hook")))
 }
@@ -318,9 +333,9 @@ pub(super) fn config() -> Result<Config, CliError> {
 }
 
 /// Creates the data directory for a restore. It belongs to root until [`own_data`] is called.
-pub(super) fn data(steps: &mut Steps) -> Result<(), CliError> {
-    steps.directory(Path::new(DATA), 0o700)?;
-    steps.directory(&Path::new(DATA).join("data"), 0o700)
+pub(super) fn create_data_dir(steps: &mut Steps) -> Result<(), CliError> {
+    steps.create_directory(Path::new(DATA), 0o700)?;
+    steps.create_directory(&Path::new(DATA).join("data"), 0o700)
 }
 
 /// Makes the server's user the owner of everything in `/var/lib/holdfast`.
@@ -331,23 +346,25 @@ pub(super) fn own_data() -> Result<(), CliError> {
 /// Completes the given connection options: with the node CA and the first administrator's
 /// certificate in the directory `pki`, and with the server at `address`.
 pub(super) fn administrator(
-    given: &ConnectionArgs,
+    options: &ConnectionArgs,
     pki: &Path,
     address: Option<String>,
 ) -> ConnectionArgs {
-    // A command on a server must reach it while the name servers are down.
+    // Load the server's saved addresses, so that a command on a server's host also works while the
+    // name servers are down.
     if let Ok(config) = config() {
         SavedAddresses::load(StdFs, &config.data_dir);
     }
 
-    let mut connection = given.clone();
+    let mut connection = options.clone();
     connection.addr = connection.addr.or(address);
     connection.cacert.get_or_insert_with(|| pki.join("node-ca.pem"));
     if connection.cert.is_none()
         && connection.key.is_none()
         && connection.access_token_file.is_none()
     {
-        // Without that certificate, the client reports which options are missing.
+        // If the directory has no administrator certificate, both options stay unset, and the
+        // client reports them as missing.
         connection.cert = certificate_in(pki);
         connection.key = connection.cert.as_ref().map(|cert| cert.with_extension("key"));
     }
@@ -362,7 +379,8 @@ pub(super) fn address() -> Option<String> {
 /// Returns the path of the administrator certificate that `setup server` issued. Its key is in the
 /// same directory.
 pub(crate) fn certificate_in(pki: &Path) -> Option<PathBuf> {
-    let files = std::fs::read_dir(pki.join("administrator")).ok()?;
-    let mut names = files.filter_map(|file| file.ok().map(|file| file.path()));
-    names.find(|path| path.extension().is_some_and(|end| end == "pem"))
+    std::fs::read_dir(pki.join("administrator"))
+        .ok()?
+        .filter_map(|file| file.ok().map(|file| file.path()))
+        .find(|path| path.extension().is_some_and(|end| end == "pem"))
 }

@@ -64,7 +64,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time before failed attempts to add the new server are reported.
 const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(10);
-/// The sender in a transfer of the root key to a new server. No server has this id.
+/// The sender's node id in a transfer of the root key to a new server. No real server has this id.
 const INVITER: NodeId = NodeId::new(0);
 
 /// Arguments of `holdfast cluster invite`.
@@ -160,18 +160,25 @@ enum Invited<T> {
     Resumed(T),
 }
 
+/// The answer to a candidate that is admitted.
+struct Acceptance {
+    response: pb::JoinResponse,
+    /// The fingerprint of the certificate in the response.
+    certificate: Fingerprint,
+}
+
 pub(crate) async fn invite(context: &Context, args: InviteArgs) -> CommandResult {
     if args.replace.is_some() && args.hosts.len() > 1 {
         return Err(CliError::usage("--replace: give at most one --host"));
     }
 
     let handover = Handover::load(&args).await?;
-    let mut given = context.connection.clone();
+    let mut options = context.connection.clone();
     if args.restore {
-        given.addr = args.hosts.first().map(|host| host_and_port(host, host::CLIENT_PORT));
+        options.addr = args.hosts.first().map(|host| host_and_port(host, host::CLIENT_PORT));
     }
     let address = handover.template.layer.client_address.clone();
-    let connection = host::administrator(&given, &args.pki, address);
+    let connection = host::administrator(&options, &args.pki, address);
     let context = &Context { connection, printer: context.printer.streaming() };
     let mut restorer =
         if args.restore { Some(rebuild::administrator(context, &handover.pki)?) } else { None };
@@ -224,10 +231,14 @@ impl Handover {
         if file.is_none() && template.layer.auto_unseal_key_file.is_some() {
             root = local_root_key(cluster).await?;
             if root.is_none() {
-                let missing = "--root-key: is missing. The servers keep the root key, so give its \
-                     offline copy";
-                let copy = Some(pki.root_key_copy()).filter(|copy| copy.exists());
-                file = Some(copy.ok_or_else(|| CliError::usage(missing))?);
+                let copy = pki.root_key_copy();
+                if !copy.exists() {
+                    return Err(CliError::usage(
+                        "--root-key: is missing. The servers keep the root key, so give its \
+                                         offline copy",
+                    ));
+                }
+                file = Some(copy);
             }
         }
 
@@ -237,48 +248,57 @@ impl Handover {
         if let Some(file) = &file {
             let copy = RootKeyCopy::read(file)?;
             let root = root.insert(copy.open(&mut unlocker)?);
+
+            // An encrypted copy, or a copy on a removable medium, counts as a verified offline
+            // copy. The check value records that, which lets the new servers encrypt the root key
+            // with their TPMs.
             if copy.is_encrypted() || !offline_copy::is_on_this_host(file)? {
                 let check = offline_copy::check_value(root, cluster)?;
                 template.shared.insert("root_key_copy_check".to_owned(), check.into());
             }
         }
 
-        let node_ca = Authority::from_pem_file("node", &args.pki.join("node-ca.pem"));
-        Ok(Self { pki, node_ca: node_ca.map_err(failed)?, template, root, root_file: file })
+        let node_ca =
+            Authority::from_pem_file("node", &args.pki.join("node-ca.pem")).map_err(failed)?;
+        Ok(Self { pki, node_ca, template, root, root_file: file })
     }
 
     /// Fails if the root key is not the one that the running cluster uses.
     async fn check_root_key(&self, client: &Client) -> Result<(), CliError> {
         let Some(root) = &self.root else { return Ok(()) };
 
-        let given = RootKeyId::of(&root.check_value(self.pki.cluster()).map_err(failed)?);
-        let current = client.seal_status(true).await?.root_key_id;
-        if given.to_string() == current {
+        let given_id = RootKeyId::of(&root.check_value(self.pki.cluster()).map_err(failed)?);
+        let current_id = client.confirmed_seal_status().await?.root_key_id;
+        if given_id.to_string() == current_id {
             return Ok(());
         }
 
         Err(CliError::usage(format!(
-            "--root-key: the cluster's root key is {current}, and the copy holds {given}: give a \
-             copy of the current root key"
+            "--root-key: the cluster's root key is {current_id}, and the copy holds {given_id}: \
+                         give a copy of the current root key"
         )))
     }
 }
 
 /// Returns the root key of this host's server, if there is one whose key may be handed over.
 async fn local_root_key(cluster: ClusterId) -> Result<Option<RootKey>, CliError> {
-    let config = if host::is_set_up() { Some(host::config()?) } else { None };
-    // A root key that a module protects here must not end up on the new host's disk.
-    let config = config
-        .filter(|config| config.cluster_id == cluster && config.auto_unseal_command.is_empty());
-    match config {
-        Some(config) => configured_root_key(&config).await,
-        None => Ok(None),
+    if !host::is_set_up() {
+        return Ok(None);
     }
+
+    let config = host::config()?;
+    // With `auto_unseal_command`, an external module protects the root key on this host. That key
+    // is not handed over, because it would end up on the new host's disk.
+    if config.cluster_id != cluster || !config.auto_unseal_command.is_empty() {
+        return Ok(None);
+    }
+
+    configured_root_key(&config).await
 }
 
 /// Fails if a quorum read shows that the cluster is sealed.
 async fn refuse_sealed(client: &Client) -> Result<(), CliError> {
-    let status = client.seal_status(true).await?;
+    let status = client.confirmed_seal_status().await?;
     if !status.cluster_sealed {
         return Ok(());
     }
@@ -294,22 +314,22 @@ async fn refuse_sealed(client: &Client) -> Result<(), CliError> {
 }
 
 impl Inviter<'_> {
-    /// Has the host restore the cluster unless it has done so, and waits until the restored cluster
-    /// is unsealed.
+    /// Invites the host to restore the cluster, unless a server already runs there. Then waits
+    /// until the restored cluster is unsealed.
     async fn restore(&self, context: &Context) -> Result<(), CliError> {
         let root_file = self.handover.root_file.as_deref();
         let is_running = || async {
-            transport::server_certificate(self.host, &self.handover.node_ca).await.is_some()
+            transport::fetch_server_certificate(self.host, &self.handover.node_ca).await.is_some()
         };
         if !is_running().await {
-            let started = async {
+            let server_start = async {
                 while !is_running().await {
                     tokio::time::sleep(survey::SURVEY_INTERVAL).await;
                 }
                 Ok(())
             };
             let node = restored_node_id();
-            if let Invited::Admitted(_) = self.invite(node, started).await? {
+            if let Invited::Admitted(_) = self.invite(node, server_start).await? {
                 return rebuild::await_confirmation(context, self.client, node, root_file).await;
             }
         }
@@ -334,8 +354,8 @@ impl Inviter<'_> {
 
         let (node, is_voter, denied) = match running {
             Running::Admitted { node, certificate } => {
-                // The administrator may have ended the earlier run because an attacker had the
-                // code.
+                // The server was admitted by an earlier run, so ask for confirmation again: the
+                // administrator may have ended that run because an attacker had the code.
                 if !is_confirmed {
                     self.printer.progress(format!(
                         "{host} runs as server {node} of an earlier invitation, with certificate \
@@ -343,8 +363,9 @@ impl Inviter<'_> {
                     ));
                     self.confirm("certificate").await?;
                 }
-                let added = self.add_learner(node).await;
-                added.map_err(advise(format!("its certificate {certificate} stays denied")))?;
+                self.add_learner(node)
+                    .await
+                    .map_err(advise(format!("its certificate {certificate} stays denied")))?;
                 (node, false, Some(certificate))
             }
             Running::Member { node, is_voter, denied } => (node, is_voter, denied),
@@ -355,8 +376,9 @@ impl Inviter<'_> {
             self.check_interrupted_replacement().await?;
         }
 
-        let finished = self.finish(node, denied, replaced).await;
-        finished.map_err(advise(format!("server {node} is a member: run this command again")))?;
+        self.finish(node, denied, replaced)
+            .await
+            .map_err(advise(format!("server {node} is a member: run this command again")))?;
         self.printer.print(&Event::Joined {
             host,
             node_id: node.get(),
@@ -364,11 +386,11 @@ impl Inviter<'_> {
         })
     }
 
-    /// Checks that a new host that already votes stems from an interrupted replacement, which
-    /// leaves a surplus voter. Otherwise a mistyped `--host` would remove a server without
-    /// replacing it.
+    /// Called if the new host is already a voter. That is only plausible after an interrupted
+    /// replacement, which leaves one voter more than needed, so this fails if there is no surplus
+    /// voter. Without the check, a mistyped `--host` would remove a server without replacing it.
     async fn check_interrupted_replacement(&self) -> Result<(), CliError> {
-        let status = self.client.status(false).await?;
+        let status = self.client.status().await?;
         if status.members.iter().filter(|member| member.voter).count() > MIN_REDUNDANT_VOTERS {
             return Ok(());
         }
@@ -381,7 +403,8 @@ impl Inviter<'_> {
         Err(CliError::new(Exit::Conflict, message))
     }
 
-    /// Takes the steps after the addition of a member. Each of them can be repeated.
+    /// Performs the steps that follow the addition of a member: allows its certificate, gives it a
+    /// vote, and removes the replaced server. Each step can safely be repeated.
     async fn finish(
         &self,
         node: NodeId,
@@ -392,9 +415,9 @@ impl Inviter<'_> {
             self.client.allow(&DenialSubject::Certificate(certificate)).await?;
         }
 
-        // A server whose address the new one has taken cannot return. A server elsewhere keeps its
-        // vote until the new one has one.
-        let status = self.client.status(false).await?;
+        // An old server at the same address cannot return, so it is removed now. An old server at
+        // another address keeps its vote until the new server has a vote, and is removed below.
+        let status = self.client.status().await?;
         for (old, member) in survey::members_at(&status, self.host) {
             if old != node && (!member.voter || matches!(replaced, Some(Replaced::SameHost))) {
                 self.remove(old).await?;
@@ -446,29 +469,30 @@ impl Inviter<'_> {
         self.printer.progress("waiting for it; Ctrl-C cancels the invitation");
 
         let deadline = tokio::time::Instant::now() + INVITATION_LIFETIME;
-        let dialled = tokio::select! {
-            dialled = timeout_at(deadline, dialer.dial(host, self.printer)) => dialled,
-            resumed = resumed => {
-                let resumed = resumed?;
+        let dial_result = tokio::select! {
+            result = timeout_at(deadline, dialer.dial(host, self.printer)) => result,
+            result = resumed => {
+                let server = result?;
                 self.printer.progress(format!("a server runs on {host}: the invitation is void"));
-                return Ok(Invited::Resumed(resumed));
+                return Ok(Invited::Resumed(server));
             }
         };
 
-        let (connection, address) = dialled.map_err(|_| expired())?;
+        let (connection, address) = dial_result.map_err(|_| expired())?;
         let uri = Actor::Node(node).spiffe_uri(self.handover.pki.cluster());
         let (listener, candidate) = JoinListener::new(invitation, uri);
-        let serving = tokio::spawn(transport::serve(connection, listener));
+        let listener_task = tokio::spawn(transport::serve(connection, listener));
 
-        let admitted = self.answer(node, candidate, address, deadline).await;
-        // The outcome is decided. A caller that keeps its connection open must not delay the exit.
-        drop(tokio::time::timeout(SHUTDOWN_TIMEOUT, serving).await);
-        admitted.map(Invited::Admitted)
+        let outcome = self.answer_candidate(node, candidate, address, deadline).await;
+        // The outcome is decided, so the listener only gets a short time to deliver it. A caller
+        // that keeps its connection open must not delay the exit.
+        drop(tokio::time::timeout(SHUTDOWN_TIMEOUT, listener_task).await);
+        outcome.map(Invited::Admitted)
     }
 
     /// Admits or refuses the machine that has presented the invitation, and returns the fingerprint
     /// of its certificate.
-    async fn answer(
+    async fn answer_candidate(
         &self,
         node: NodeId,
         candidate: oneshot::Receiver<Candidate>,
@@ -476,18 +500,21 @@ impl Inviter<'_> {
         deadline: tokio::time::Instant,
     ) -> Result<Fingerprint, CliError> {
         let host = self.host;
-        let closed = || CliError::failed(format!("{host} has closed the connection"));
-        let candidate = timeout_at(deadline, candidate).await.map_err(|_| expired())?;
-        let candidate = candidate.map_err(|_| closed())?;
+        let connection_closed_error =
+            || CliError::failed(format!("{host} has closed the connection"));
+        let candidate = timeout_at(deadline, candidate)
+            .await
+            .map_err(|_| expired())?
+            .map_err(|_| connection_closed_error())?;
 
-        let admitted = async {
+        let admission = async {
             self.printer.progress(format!("a machine at {address} has presented the invitation"));
             self.printer.progress(format!("confirmation code: {}", candidate.code));
             timeout_at(deadline, self.confirm("code")).await.map_err(|_| expired())??;
             self.admit(node, &candidate).await
         };
-        let (answer, certificate) = match admitted.await {
-            Ok(admitted) => admitted,
+        let Acceptance { response, certificate } = match admission.await {
+            Ok(acceptance) => acceptance,
             Err(error) => {
                 // The candidate may be an attacker, so the reason is printed on this side only.
                 let refusal =
@@ -497,7 +524,7 @@ impl Inviter<'_> {
             }
         };
 
-        candidate.reply.send(Ok(answer)).map_err(|_| closed())?;
+        candidate.reply.send(Ok(response)).map_err(|_| connection_closed_error())?;
         Ok(certificate)
     }
 
@@ -513,8 +540,8 @@ impl Inviter<'_> {
             self.host
         ));
 
-        // The runtime waits for its own blocking tasks when it ends, and this read may never
-        // return.
+        // Read on a plain thread, not in a blocking task: the read may never return, and the
+        // runtime waits for its blocking tasks when it shuts down.
         let (sender, answer) = oneshot::channel();
         std::thread::spawn(move || drop(sender.send(std::io::stdin().lines().next())));
         match answer.await.map_err(failed)?.transpose().map_err(failed)? {
@@ -532,17 +559,13 @@ impl Inviter<'_> {
 
     /// Issues the candidate's certificate and builds the join response, which includes the
     /// encrypted root key if there is one to hand over. Returns the response and the certificate's
-    /// fingerprint only after the admission's audit record is committed. A host that restores the
-    /// cluster writes the first record itself.
-    async fn admit(
-        &self,
-        node: NodeId,
-        candidate: &Candidate,
-    ) -> Result<(pb::JoinResponse, Fingerprint), CliError> {
+    /// fingerprint only after the admission's audit record is committed. No record is committed for
+    /// a host that restores the cluster, because that host writes the first record itself.
+    async fn admit(&self, node: NodeId, candidate: &Candidate) -> Result<Acceptance, CliError> {
         let Handover { pki, template, root, .. } = self.handover;
         let host = self.host;
-        let hosts = template.public_hosts.iter().filter(|public| *public != host).cloned();
-        let hosts = std::iter::once(host.to_owned()).chain(hosts).collect();
+        let other_hosts = template.public_hosts.iter().filter(|public| *public != host).cloned();
+        let hosts = std::iter::once(host.to_owned()).chain(other_hosts).collect();
         let (certificate, renewals) =
             pki.certify_node(node, hosts, &candidate.key, SystemClock.now())?;
 
@@ -563,8 +586,8 @@ impl Inviter<'_> {
         if let Some(root) = root {
             let transfer =
                 RootKeyTransfer { cluster: pki.cluster(), from: INVITER, to: node, seals: 0 };
-            let sealed = transfer.seal(root, &candidate.seal_to, &mut system_rng());
-            let sealed = sealed.map_err(failed)?;
+            let sealed =
+                transfer.seal(root, &candidate.seal_to, &mut system_rng()).map_err(failed)?;
             answer.encapsulated_key = sealed.encapsulated_key;
             answer.root_key = sealed.ciphertext;
         }
@@ -573,7 +596,7 @@ impl Inviter<'_> {
         if self.restorer.is_none() {
             self.client.admit_node(node, host, fingerprint).await?;
         }
-        Ok((answer, fingerprint))
+        Ok(Acceptance { response: answer, certificate: fingerprint })
     }
 
     /// Adds the invited server as a learner as soon as it runs. Fails if the cluster is sealed
@@ -587,8 +610,8 @@ impl Inviter<'_> {
             peer_address: host_and_port(host, 7402),
         };
 
-        let begun = Instant::now();
-        let mut reported = String::new();
+        let start_time = Instant::now();
+        let mut reported_failure = String::new();
         loop {
             let attempt = async {
                 refuse_sealed(self.client).await?;
@@ -601,13 +624,13 @@ impl Inviter<'_> {
                 Err(error) => error.to_string(),
             };
 
-            if begun.elapsed() > START_TIMEOUT {
+            if start_time.elapsed() > START_TIMEOUT {
                 return Err(CliError::failed(format!("server {node} did not start: {failure}")));
             }
             // Early failures are expected while the server starts.
-            if begun.elapsed() > FAILURE_REPORT_DELAY && failure != reported {
+            if start_time.elapsed() > FAILURE_REPORT_DELAY && failure != reported_failure {
                 self.printer.progress(format!("server {node} can't be added yet: {failure}"));
-                reported = failure;
+                reported_failure = failure;
             }
 
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -46,7 +46,8 @@ pub(crate) async fn protect(args: &ProtectArgs, printer: Printer) -> CommandResu
     }
 
     let path = host::etc("server.toml");
-    // The settings are not validated, because the root key that they name may be unusable.
+    // Read the settings without validating them, because the root key that they name may be
+    // unusable.
     let layer: Layer = read_file(&path).map_err(|error| CliError::usage(error.to_string()))?;
     if layer.auto_unseal_command.is_some() {
         return Err(CliError::usage(
@@ -58,7 +59,7 @@ pub(crate) async fn protect(args: &ProtectArgs, printer: Printer) -> CommandResu
         layer.http_listen.map_or_else(|| host::HEALTH.to_owned(), |address| address.to_string());
     let root = read_copy(args)?;
     let check = offline_copy::check_value(&root, cluster_of(&layer)?)?;
-    verify(&check, &monitoring, &layer).await?;
+    verify_copy(&check, &monitoring, &layer).await?;
     printer.progress("the copy holds the cluster's root key");
     set_key(&path, "root_key_copy_check", &check)?;
 
@@ -70,7 +71,8 @@ pub(crate) async fn protect(args: &ProtectArgs, printer: Printer) -> CommandResu
         return Ok(Exit::Partial);
     }
 
-    install(&credential::encrypt(&root)?, &path, &monitoring, printer).await?;
+    let encrypted_key = credential::encrypt(&root)?;
+    install_credential(&encrypted_key, &path, &monitoring, printer).await?;
     let leftovers = remove_plaintext(&root, &layer)?;
     for file in &leftovers {
         printer.progress(format!(
@@ -89,12 +91,15 @@ pub(crate) async fn protect(args: &ProtectArgs, printer: Printer) -> CommandResu
 
 fn read_copy(args: &ProtectArgs) -> Result<RootKey, CliError> {
     let is_stdin = args.copy == Path::new("-");
-    // A redirection from a file gets the same check as its path.
-    let (path, copy) = match is_stdin {
-        true => (Path::new("/dev/stdin"), RootKeyCopy::read_stdin()),
-        false => (args.copy.as_path(), RootKeyCopy::read(&args.copy)),
+    // Standard input may be redirected from a file. `/dev/stdin` then leads to that file, so its
+    // location is checked as if its path had been given.
+    let (path, copy) = if is_stdin {
+        (Path::new("/dev/stdin"), RootKeyCopy::read_stdin())
+    } else {
+        (args.copy.as_path(), RootKeyCopy::read(&args.copy))
     };
 
+    // The location is not checked if the copy is encrypted or arrives through a pipe.
     if !copy.as_ref().is_ok_and(RootKeyCopy::is_encrypted) && (!is_stdin || path.is_file()) {
         offline_copy::check_location(path).map_err(|mut error| {
             error.add_advice("or send the copy from another machine with --copy -".to_owned());
@@ -105,16 +110,19 @@ fn read_copy(args: &ProtectArgs) -> Result<RootKey, CliError> {
     copy?.open(&mut args.passphrase.unlocker())
 }
 
-/// Compares the check value of the copy with the replicated one. If the server cannot report that,
-/// for example because its TPM was cleared, the value of the last verification is used.
-async fn verify(check: &str, monitoring: &str, layer: &Layer) -> Result<(), CliError> {
-    let page = http_get(monitoring, "/metrics").await.map(|(_, page)| page).unwrap_or_default();
+/// Checks that the copy holds the cluster's root key, by comparing the copy's check value with the
+/// replicated value in the server's metrics. If the server cannot report that value, for example
+/// because its TPM was cleared, the value that the last verification saved in the configuration is
+/// used.
+async fn verify_copy(check: &str, monitoring: &str, layer: &Layer) -> Result<(), CliError> {
+    let page =
+        http_get(monitoring, "/metrics").await.map(|response| response.body).unwrap_or_default();
     let replicated = page.lines().find_map(|line| {
         Some(line.strip_prefix("holdfast_root_key_info{check=\"")?.split_once('"')?.0)
     });
 
     let problem = match (replicated, layer.root_key_copy_check.as_deref()) {
-        (Some(known), _) | (None, Some(known)) if known == check => return Ok(()),
+        (Some(expected), _) | (None, Some(expected)) if expected == check => return Ok(()),
         (Some(_), _) => "the copy is not this cluster's current root key",
         (None, Some(_)) => {
             "the server does not report its root key, and the copy is not the one that was last \
@@ -127,7 +135,7 @@ async fn verify(check: &str, monitoring: &str, layer: &Layer) -> Result<(), CliE
 
 /// Stores the credential, and restarts the server with it. If the server does not start, restores
 /// the previous credential and configuration.
-async fn install(
+async fn install_credential(
     encrypted: &[u8],
     config: &Path,
     monitoring: &str,
@@ -137,36 +145,39 @@ async fn install(
     let old_config = text::read(config, MAX_CONFIG_BYTES).map_err(failed(config))?;
     let old_credential = match std::fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
-        read => Some(read.map_err(failed(&path))?),
+        result => Some(result.map_err(failed(&path))?),
     };
 
-    let store = |bytes: &[u8]| {
-        let stored = create_private_dir(parent(&path)).and_then(|()| replace_private(&path, bytes));
-        stored.map_err(|error| CliError::failed(error.to_string()))
+    let write_credential = |bytes: &[u8]| {
+        create_private_dir(parent(&path))
+            .and_then(|()| replace_private(&path, bytes))
+            .map_err(|error| CliError::failed(error.to_string()))
     };
 
-    store(encrypted)?;
+    write_credential(encrypted)?;
     set_key(config, "auto_unseal_key_file", credential::SETTING)?;
 
     printer.progress("restarting the server");
     let Err(mut error) = restart(monitoring, printer).await else { return Ok(()) };
 
-    let undone = async {
+    let rollback = async {
         replace_config(config, &old_config).map_err(failed(config))?;
         match old_credential {
-            Some(old) => store(&old)?,
+            Some(old) => write_credential(&old)?,
             None => std::fs::remove_file(&path).map_err(failed(&path))?,
         }
         restart(monitoring, printer).await
     };
-    error.add_advice(match undone.await {
+    let advice = match rollback.await {
         Ok(()) => "the server runs as before".to_owned(),
         Err(error) => format!("the previous configuration does not run either: {error}"),
-    });
+    };
+    error.add_advice(advice);
     Err(error)
 }
 
-/// Restarts the server, which opens its monitoring port only after it has read the root key.
+/// Restarts the server and waits for its monitoring port. The server opens that port only after it
+/// has read the root key, so success shows that the key is readable.
 async fn restart(monitoring: &str, printer: Printer) -> Result<(), CliError> {
     run("systemctl", &["restart", "holdfast"])?;
     host::wait_until_live(monitoring, printer).await
@@ -174,13 +185,12 @@ async fn restart(monitoring: &str, printer: Printer) -> Result<(), CliError> {
 
 /// Sets a top-level key of the configuration, and keeps all comments.
 fn set_key(path: &Path, key: &str, value: &str) -> Result<(), CliError> {
-    let set = || {
-        let text = text::read(path, MAX_CONFIG_BYTES)?;
-        let mut document: toml_edit::DocumentMut = text.parse().map_err(io::Error::other)?;
-        *document.entry(key).or_insert(toml_edit::Item::None) = toml_edit::value(value);
-        replace_config(path, &document.to_string())
-    };
-    set().map_err(failed(path))
+    let text = text::read(path, MAX_CONFIG_BYTES).map_err(failed(path))?;
+    let mut document: toml_edit::DocumentMut =
+        text.parse().map_err(io::Error::other).map_err(failed(path))?;
+
+    *document.entry(key).or_insert(toml_edit::Item::None) = toml_edit::value(value);
+    replace_config(path, &document.to_string()).map_err(failed(path))
 }
 
 /// Replaces a file atomically, and keeps its owner and mode.
@@ -199,26 +209,41 @@ fn replace_config(path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Overwrites and removes `/etc/holdfast/root.key` if it holds the verified key. Returns the root
-/// key files that are left: a file elsewhere may be the offline copy itself, and a file with
-/// another key may be the last copy of that key.
+/// key files that are left. A file at another path is left because it may be the offline copy
+/// itself. A file with another key is left because it may be the last copy of that key.
 fn remove_plaintext(root: &RootKey, previous: &Layer) -> Result<Vec<PathBuf>, CliError> {
     let path = Path::new(PLAIN_FILE);
+
+    // A symbolic link or a file with further hard links is left, because overwriting it would also
+    // destroy the content under another path.
     let plain_file =
         path.symlink_metadata().ok().filter(|file| file.is_file() && file.nlink() == 1);
     let is_verified =
         offline_copy::read(path).is_ok_and(|key| key.expose_secret() == root.expose_secret());
 
-    if let Some(metadata) = plain_file.filter(|_| is_verified) {
-        let destroy = || {
-            let mut file = OpenOptions::new().write(true).open(path)?;
-            io::copy(&mut io::Read::take(io::repeat(0), metadata.len()), &mut file)?;
-            file.sync_all()?;
-            std::fs::remove_file(path)?;
-            File::open(parent(path))?.sync_all()
-        };
-        destroy().map_err(failed(path))?;
+    if is_verified && let Some(metadata) = plain_file {
+        destroy_file(path, metadata.len()).map_err(failed(path))?;
     }
 
-    let other = previous.auto_unseal_key_file.clone().filter(|file| file != path);
-    Ok(other.into_iter().chain([path.to_owned()]).filter(|file| file.exists()).collect())
+    let mut leftovers = Vec::new();
+    if let Some(file) = &previous.auto_unseal_key_file
+        && file != path
+        && file.exists()
+    {
+        leftovers.push(file.clone());
+    }
+    if path.exists() {
+        leftovers.push(path.to_owned());
+    }
+    Ok(leftovers)
+}
+
+/// Overwrites a file of `length` bytes with zeros, and removes it durably.
+fn destroy_file(path: &Path, length: u64) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).open(path)?;
+    io::copy(&mut io::Read::take(io::repeat(0), length), &mut file)?;
+    file.sync_all()?;
+
+    std::fs::remove_file(path)?;
+    File::open(parent(path))?.sync_all()
 }

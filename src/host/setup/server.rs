@@ -72,7 +72,8 @@ struct RestoredArgs {
 
 /// Where a new server's certificates and keys come from.
 enum Origin {
-    /// The setup creates them, and encrypts the CA keys with this passphrase, if there is one.
+    /// The setup creates the certificates and keys. It encrypts the CA keys with this passphrase,
+    /// if there is one.
     NewCluster(Option<SecretString>),
     Invitation(Box<Admission>),
 }
@@ -90,11 +91,14 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
         context
             .printer
             .progress("this host has accepted an invitation already; continuing with it");
-        context.printer.print(&joined(context.printer).await?)?;
+        let view = wait_until_joined(context.printer).await?;
+        context.printer.print(&view)?;
         Steps::discard_journal();
         return Ok(Exit::Ok);
     }
 
+    // A host that has joined must not be undone, so the journal of an interrupted setup is
+    // obsolete.
     if host::has_joined() {
         Steps::discard_journal();
     }
@@ -109,25 +113,29 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
 
     host::check()?;
     args.custody.check()?;
-    // A joining host compares its name with the invitation, and the inviter connects to that name.
+    // Only the first server needs this check. A joining host's name is verified anyway: it is
+    // compared with the invitation, and the inviter connects to it.
     if args.join.is_none() {
         host::check_reaches_itself(&args.host).await?;
     }
 
     let printer = context.printer;
-    // Nothing is changed while the host waits, so Ctrl-C leaves nothing to undo.
+    // Wait for the inviter or the passphrase before changing anything on the host, so that Ctrl-C
+    // during the wait leaves nothing to undo.
     let origin = match &args.join {
         Some(file) => {
             let invitation = Invitation::read(context, file)?;
             invitation.check(&args.host, args.restored.restore.is_some())?;
-            Origin::Invitation(Box::new(request_admission(&invitation, printer).await?))
+            let admission = request_admission(&invitation, printer).await?;
+            Origin::Invitation(Box::new(admission))
         }
         None => Origin::NewCluster(args.passphrase.choose()?),
     };
 
     let mut signal = ShutdownSignal::new()?;
-    // A separate task responds at once, although some steps block and cannot be cancelled.
-    let interrupted = tokio::spawn(async move {
+    // Some steps block and cannot be cancelled, so a separate task waits for the signal and tells
+    // the user at once.
+    let interruption = tokio::spawn(async move {
         signal.wait().await;
         printer.progress("interrupted; the setup stops after the current step");
     });
@@ -135,7 +143,7 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
     let mut steps = Steps::begin(printer)?;
     let result = tokio::select! {
         biased;
-        _ = interrupted => Err(CliError::failed("the setup was interrupted")),
+        _ = interruption => Err(CliError::failed("the setup was interrupted")),
         result = install(&mut steps, context, &args, origin) => result,
     };
 
@@ -144,7 +152,8 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
         if args.restored.restore.is_some() {
             start_restored(printer).await?;
         }
-        return args.custody.report(printer).map(|()| Exit::Ok);
+        args.custody.report(printer)?;
+        return Ok(Exit::Ok);
     };
 
     printer.progress(format!("failed: {error}"));
@@ -159,8 +168,8 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
     Err(error)
 }
 
-/// Starts a restored server. It issues receipts at once, and its disk has the only copy of those
-/// keys, so it must not start while the setup can still be undone.
+/// Starts a restored server. Call it only when the setup can no longer be undone: the server issues
+/// receipts for new keys at once, and an undo would delete the only copy of these keys.
 async fn start_restored(printer: Printer) -> Result<(), CliError> {
     host::start(printer).await.map_err(|mut error| {
         let advice =
@@ -180,30 +189,33 @@ async fn install(
     let printer = context.printer;
     match (origin, &args.restored.restore) {
         (Origin::Invitation(admission), None) => {
-            printer.print(&join_cluster(steps, args, &admission).await?)
+            let view = join_cluster(steps, args, &admission).await?;
+            printer.print(&view)
         }
         (Origin::Invitation(admission), Some(backup)) => {
-            printer.print(&restored(steps, context, args, *admission, backup).await?)
+            let view = restore_cluster(steps, context, args, *admission, backup).await?;
+            printer.print(&view)
         }
         (Origin::NewCluster(passphrase), _) => {
-            printer.print(&first(steps, args, passphrase.as_ref()).await?)
+            let view = create_cluster(steps, args, passphrase.as_ref()).await?;
+            printer.print(&view)
         }
     }
 }
 
-async fn restored(
+async fn restore_cluster(
     steps: &mut Steps,
     context: &Context,
     args: &SetupArgs,
     admission: Admission,
     backup: &str,
 ) -> Result<RestoredView, CliError> {
-    host::user(steps)?;
-    server_files(steps, args, &admission)?;
+    host::create_user(steps)?;
+    write_server_files(steps, args, &admission)?;
 
     let backup = choose_backup(context, backup, host::config()?.cluster_id).await?;
     steps.announce(format!("restoring the state from {backup}"));
-    host::data(steps)?;
+    host::create_data_dir(steps)?;
 
     let config = host::etc("server.toml");
     let RestoredArgs { share_files, audit_files, .. } = &args.restored;
@@ -212,24 +224,24 @@ async fn restored(
     let mut view = restore_here(context, restore, admission.administrator).await?;
 
     host::own_data()?;
-    host::backup_writer(steps)?;
+    host::install_backup_writer(steps)?;
     host::install_service(steps).await?;
 
     view.starts = true;
     Ok(view)
 }
 
-async fn first(
+async fn create_cluster(
     steps: &mut Steps,
     args: &SetupArgs,
     passphrase: Option<&SecretString>,
 ) -> Result<SetupView, CliError> {
-    host::user(steps)?;
+    host::create_user(steps)?;
 
     steps.announce("certificates and the root key");
     let dir = host::etc("pki");
     let now = SystemClock.now();
-    steps.directory(&dir, 0o700)?;
+    steps.create_directory(&dir, 0o700)?;
     let pki = Pki::create(&dir, ClusterId::new(uuid::Uuid::new_v4()), passphrase, now)?;
 
     let node = Subject::Node { id: NodeId::new(1), hosts: vec![args.host.clone()] };
@@ -250,12 +262,12 @@ async fn first(
         administrator: Vec::new(),
     };
 
-    server_files(steps, args, &admission)?;
-    host::service(steps).await?;
-    host::backup_writer(steps)?;
+    write_server_files(steps, args, &admission)?;
+    host::start_new_service(steps).await?;
+    host::install_backup_writer(steps)?;
 
     steps.announce("cluster");
-    // The environment may name another cluster.
+    // Use default connection options, because the environment variables may name another cluster.
     let local = ConnectionArgs { timeout: CALL_TIMEOUT_SECS, ..ConnectionArgs::default() };
     let client = host::administrator(&local, &dir, host::address()).client()?;
 
@@ -267,9 +279,9 @@ async fn first(
     client.init_cluster(vec![spec], &args.admin, &pki.signer(now)?).await?;
     host::wait_until_ready().await?;
 
-    grant(&client, &args.admin).await?;
+    grant_help_desk_role(&client, &args.admin).await?;
     client.create_agent_ca(1).await?;
-    // Every token needs a group.
+    // Every token needs a group, so create one for the first token.
     client.create_group(&"laptops".parse()?).await?;
 
     let portal = format!("https://{}", host_and_port(&args.host, host::PORTAL_PORT));
@@ -279,8 +291,9 @@ async fn first(
 
 /// Grants the help desk role to the first administrator, so that the first key can be disclosed
 /// before there is a help desk. Administrators can grant themselves any role anyway.
-async fn grant(client: &Client, admin: &OperatorName) -> Result<(), CliError> {
-    Ok(client.grant(admin, Role::HelpDesk).await.map(drop)?)
+async fn grant_help_desk_role(client: &Client, admin: &OperatorName) -> Result<(), CliError> {
+    client.grant(admin, Role::HelpDesk).await?;
+    Ok(())
 }
 
 async fn join_cluster(
@@ -288,16 +301,17 @@ async fn join_cluster(
     args: &SetupArgs,
     admission: &Admission,
 ) -> Result<SetupView, CliError> {
-    host::user(steps)?;
-    server_files(steps, args, admission)?;
-    // The service comes last, so that only the wait remains once the cluster can add the server.
-    host::backup_writer(steps)?;
-    host::service(steps).await?;
-    joined(steps.printer()).await
+    host::create_user(steps)?;
+    write_server_files(steps, args, admission)?;
+    // Start the service last, because the cluster can add the server as soon as it runs. After that
+    // point, only the wait below can still fail.
+    host::install_backup_writer(steps)?;
+    host::start_new_service(steps).await?;
+    wait_until_joined(steps.printer()).await
 }
 
 /// Waits until this host's server is a voter.
-async fn joined(printer: Printer) -> Result<SetupView, CliError> {
+async fn wait_until_joined(printer: Printer) -> Result<SetupView, CliError> {
     vote::wait(printer).await?;
     let config = host::config()?;
     let node_id = config.node_id.get();
@@ -307,32 +321,34 @@ async fn joined(printer: Printer) -> Result<SetupView, CliError> {
 
 /// Writes a server's certificates, keys and configuration, regardless of which host issued the
 /// certificate.
-fn server_files(
+fn write_server_files(
     steps: &mut Steps,
     args: &SetupArgs,
     admission: &Admission,
 ) -> Result<(), CliError> {
     steps.announce("files in /etc/holdfast");
     for (kind, ca) in CaKind::ALL.iter().zip(&admission.cas) {
-        host::public(steps, &format!("{}-ca.pem", kind.as_str()), ca.as_bytes())?;
+        host::write_public(steps, &format!("{}-ca.pem", kind.as_str()), ca.as_bytes())?;
     }
 
-    host::public(steps, "node.pem", admission.certificate.as_bytes())?;
-    host::secret(steps, "node.key", admission.key_file.as_bytes(), 0o600)?;
+    host::write_public(steps, "node.pem", admission.certificate.as_bytes())?;
+    host::write_secret(steps, "node.key", admission.key_file.as_bytes(), 0o600)?;
     if let Some(PortalFiles { certificate, key }) = &admission.portal {
-        host::public(steps, PortalFiles::CERTIFICATE, certificate.as_bytes())?;
-        host::secret(steps, PortalFiles::KEY, key.as_bytes(), 0o600)?;
+        host::write_public(steps, PortalFiles::CERTIFICATE, certificate.as_bytes())?;
+        host::write_secret(steps, PortalFiles::KEY, key.as_bytes(), 0o600)?;
     }
 
-    let store = |root| args.custody.store(steps, root, &admission.configuration);
-    let key_file = admission.root.as_ref().map(store).transpose()?;
-    let text = configuration(&args.host, admission, key_file)?;
-    host::public(steps, "server.toml", text.as_bytes())
+    let key_file = match &admission.root {
+        Some(root) => Some(args.custody.store(steps, root, &admission.configuration)?),
+        None => None,
+    };
+    let text = render_configuration(&args.host, admission, key_file)?;
+    host::write_public(steps, "server.toml", text.as_bytes())
 }
 
 /// Returns this server's configuration: the shared settings of the admitting server, with its own
 /// id, addresses and paths.
-fn configuration(
+fn render_configuration(
     host: &str,
     admission: &Admission,
     key_file: Option<&str>,
@@ -343,29 +359,31 @@ fn configuration(
     table.entry("portal_listen").or_insert(all_addresses(host::PORTAL_PORT).to_string().into());
 
     let data = Path::new("/var/lib/holdfast/data");
-    let mut set = |key: &str, value: toml::Value| drop(table.insert(key.to_owned(), value));
-    let text = |value: &str| toml::Value::String(value.to_owned());
-    set("node_id", i64::try_from(admission.node.get()).unwrap_or(i64::MAX).into());
-    set("data_dir", text(&data.display().to_string()));
-    set("http_listen", text(host::HEALTH));
+    let mut set_entry = |key: &str, value: toml::Value| drop(table.insert(key.to_owned(), value));
+    let toml_string = |value: &str| toml::Value::String(value.to_owned());
+    set_entry("node_id", i64::try_from(admission.node.get()).unwrap_or(i64::MAX).into());
+    set_entry("data_dir", toml_string(&data.display().to_string()));
+    set_entry("http_listen", toml_string(host::HEALTH));
     for (name, port) in [("client", 7401), ("peer", 7402)] {
-        set(&format!("{name}_listen"), text(&all_addresses(port).to_string()));
-        set(&format!("{name}_address"), text(&host_and_port(host, port)));
+        set_entry(&format!("{name}_listen"), toml_string(&all_addresses(port).to_string()));
+        set_entry(&format!("{name}_address"), toml_string(&host_and_port(host, port)));
     }
     if let Some(key_file) = key_file {
-        set("auto_unseal_key_file", text(key_file));
+        set_entry("auto_unseal_key_file", toml_string(key_file));
     }
 
-    let server_files = [
+    let tls_files = [
         ("node_ca", "node-ca.pem"),
         ("agent_ca", "agent-ca.pem"),
         ("operator_ca", "operator-ca.pem"),
         ("cert", "node.pem"),
         ("key", "node.key"),
     ];
-    let server_files = server_files
-        .map(|(key, name)| (key.to_owned(), text(&host::etc(name).display().to_string())));
-    set("tls", toml::Value::Table(server_files.into_iter().collect()));
+    let tls = tls_files
+        .into_iter()
+        .map(|(key, name)| (key.to_owned(), toml_string(&host::etc(name).display().to_string())))
+        .collect();
+    set_entry("tls", toml::Value::Table(tls));
 
     let table = toml::to_string(&table).map_err(|error| CliError::failed(error.to_string()))?;
     Ok(format!(

@@ -44,6 +44,8 @@ impl Steps {
             Err(error) => return Err(failed(Path::new(JOURNAL))(error)),
         };
 
+        // The journal lists the commands in the order of the steps, and an undo runs them
+        // backwards.
         let commands: String = journal.lines().rev().flat_map(|line| [line, "; "]).collect();
         Err(CliError::usage(format!(
             "another `holdfast setup server` runs here, or was killed. If none runs, undo its \
@@ -85,8 +87,8 @@ impl Steps {
     ) {
         let command = command.into();
         // The journal is only needed after an interruption, so a write error is not fatal.
-        let noted = writeln!(self.journal, "{command}").and_then(|()| self.journal.sync_data());
-        if let Err(error) = noted {
+        let result = writeln!(self.journal, "{command}").and_then(|()| self.journal.sync_data());
+        if let Err(error) = result {
             self.announce(format!("note: {JOURNAL}: {error}"));
         }
 
@@ -95,16 +97,16 @@ impl Steps {
 
     /// Sets a directory's mode, regardless of the umask. A missing directory is created along with
     /// its missing parents (0755), and an undo removes it with all its contents.
-    pub(super) fn directory(&mut self, path: &Path, mode: u32) -> Result<(), CliError> {
+    pub(super) fn create_directory(&mut self, path: &Path, mode: u32) -> Result<(), CliError> {
         if !path.is_dir() {
             if let Some(parent) = path.parent().filter(|parent| !parent.is_dir()) {
-                self.directory(parent, 0o755)?;
+                self.create_directory(parent, 0o755)?;
             }
 
             DirBuilder::new().mode(mode).create(path).map_err(failed(path))?;
-            let created = path.to_owned();
+            let new_dir = path.to_owned();
             self.on_undo(format!("rm -r {}", shell_quoted(path)), move || {
-                std::fs::remove_dir_all(&created).map_err(failed(&created))
+                std::fs::remove_dir_all(&new_dir).map_err(failed(&new_dir))
             });
         }
 
@@ -112,14 +114,23 @@ impl Steps {
     }
 
     /// Writes a new file with this mode, regardless of the umask. An undo removes it.
-    pub(super) fn file(&mut self, path: &Path, text: &[u8], mode: u32) -> Result<(), CliError> {
-        let mut options = std::fs::OpenOptions::new();
-        let opened = options.write(true).create_new(true).mode(mode).open(path);
-        let mut file = opened.map_err(failed(path))?;
+    pub(super) fn create_file(
+        &mut self,
+        path: &Path,
+        text: &[u8],
+        mode: u32,
+    ) -> Result<(), CliError> {
+        let mut file = std::fs::OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .open(path)
+            .map_err(failed(path))?;
 
-        let created = path.to_owned();
+        // Register the undo before writing, so that a partly written file is removed too.
+        let new_file = path.to_owned();
         self.on_undo(format!("rm {}", shell_quoted(path)), move || {
-            std::fs::remove_file(&created).map_err(failed(&created))
+            std::fs::remove_file(&new_file).map_err(failed(&new_file))
         });
 
         file.set_permissions(Permissions::from_mode(mode)).map_err(failed(path))?;
@@ -154,12 +165,15 @@ pub(super) fn failed(path: &Path) -> impl Fn(std::io::Error) -> CliError + use<>
 /// Runs an external program, and fails if it does not exit successfully.
 pub(super) fn run(program: &str, args: &[&str]) -> Result<(), CliError> {
     let line = format!("{program} {}", args.join(" "));
-    let ended = Command::new(program).args(args).stdin(Stdio::null()).output();
-    let ended = ended.map_err(|error| CliError::failed(format!("{line}: {error}")))?;
-    if ended.status.success() {
+    let output = Command::new(program)
+        .args(args)
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|error| CliError::failed(format!("{line}: {error}")))?;
+    if output.status.success() {
         return Ok(());
     }
 
-    let stderr = String::from_utf8_lossy(&ended.stderr).trim().to_owned();
-    Err(CliError::failed(format!("{line}: {} {stderr}", ended.status)))
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    Err(CliError::failed(format!("{line}: {} {stderr}", output.status)))
 }

@@ -1,4 +1,4 @@
-//! The wait of an invited host until its server is a voter.
+//! Waits on an invited host until its server has become a voter.
 
 use std::time::Duration;
 
@@ -12,12 +12,13 @@ use holdfast_server::config::Config;
 
 use super::host;
 
-/// Timeout in seconds of each status call to this host's server. It outlasts a silent name server.
+/// Timeout in seconds of each status call to this host's server. It is longer than the wait for a
+/// name server that does not respond.
 const CALL_TIMEOUT_SECS: u64 = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns a client with which this host's server reads its own status.
-fn own_client(config: &Config) -> Result<Client, CliError> {
+fn local_server_client(config: &Config) -> Result<Client, CliError> {
     let connection = ConnectionArgs {
         addr: Some(config.client_address.clone()),
         cacert: Some(config.tls.node_ca.clone()),
@@ -29,11 +30,12 @@ fn own_client(config: &Config) -> Result<Client, CliError> {
     connection.client()
 }
 
-/// Returns true if this host's server is running, and an interrupted setup has not seen it become
-/// a voter. `has_journal` is true if that setup was killed.
+/// Returns true if an earlier setup was interrupted while this host's running server was waiting to
+/// become a voter, so that the wait should be resumed. `has_journal` is true if the earlier setup
+/// was killed and left its journal.
 pub(super) async fn is_awaited(has_journal: bool) -> Result<bool, CliError> {
     let config = host::config()?;
-    // The first server of a cluster is not invited.
+    // Node 1 is the first server of a cluster. It is not invited, so it never waits for a vote.
     if config.node_id.get() == 1 || !host::is_listening(host::HEALTH).await {
         return Ok(false);
     }
@@ -41,10 +43,10 @@ pub(super) async fn is_awaited(has_journal: bool) -> Result<bool, CliError> {
         return Ok(true);
     }
 
-    Ok(own_client(&config)?.status(false).await.is_ok_and(|status| {
-        member(&status, config.node_id).is_none_or(|this_server| !this_server.voter)
-            && host::has_joined()
-    }))
+    let client = local_server_client(&config)?;
+    let Ok(status) = client.status().await else { return Ok(false) };
+    let is_voter = member(&status, config.node_id).is_some_and(|this_server| this_server.voter);
+    Ok(!is_voter && host::has_joined())
 }
 
 /// Waits until this host's server is a voter and accepts requests, and prints its progress.
@@ -64,20 +66,25 @@ pub(super) async fn wait(printer: Printer) -> Result<(), CliError> {
          ended, run it again",
     );
 
-    let client = own_client(&config)?;
+    let client = local_server_client(&config)?;
     let mut catch_up = CatchUp::new(printer, config.node_id);
     let mut has_state = false;
     let mut promoted_by = None;
     loop {
-        let status = client.status(true).await;
+        let status = client.status_of_all_members().await;
         let this_server = status.as_ref().ok().and_then(|status| member(status, config.node_id));
-        // A membership takes effect before it is committed, and a new leader may discard it.
-        if let Some(this_server) = this_server.filter(|this_server| this_server.voter)
-            && this_server.applied_index >= *promoted_by.get_or_insert(this_server.last_log_index)
+        // The server appears as a voter before the membership change is committed, and a new leader
+        // may still discard that change. So remember the last log index at which the vote first
+        // appeared, and wait until the server has applied the log up to that index.
+        if let Some(this_server) = this_server
+            && this_server.voter
         {
-            return host::wait_until_ready().await;
-        }
-        if status.is_ok() && this_server.is_none_or(|this_server| !this_server.voter) {
+            let promotion_index = *promoted_by.get_or_insert(this_server.last_log_index);
+            if this_server.applied_index >= promotion_index {
+                return host::wait_until_ready().await;
+            }
+        } else if status.is_ok() {
+            // The server is not a voter, so a promotion that was seen earlier has been discarded.
             promoted_by = None;
         }
 

@@ -46,12 +46,14 @@ struct LoginView {
 }
 
 impl LoginView {
-    fn describe(&mut self, caller: &Caller) {
+    fn describe_caller(&mut self, caller: &Caller) {
         self.actor = caller.actor().to_string();
         self.display_name = caller.claims().display_name.to_string();
 
         self.groups = caller.claims().groups.iter().map(ToString::to_string).collect();
-        if let Some(error) = caller.no_role_error().filter(|_| self.groups.is_empty()) {
+        if self.groups.is_empty()
+            && let Some(error) = caller.no_role_error()
+        {
             self.warnings.push(format!(
                 "without groups, the person needs a grant of their own, or is told: {error}"
             ));
@@ -90,23 +92,24 @@ impl Show for LoginView {
 }
 
 pub(super) fn run(args: TestLoginArgs, printer: Printer) -> CommandResult {
-    let (config, portal) = read(&args.settings)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))?;
+    let (config, portal) = read_login_settings(&args.settings)?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| CliError::failed(format!("starting the runtime: {error}")))?;
 
     match (&config.directory, args.account) {
         (Some(directory), Some(account)) => {
-            runtime.block_on(with_directory(directory, &account, printer))
+            runtime.block_on(log_in_with_directory(directory, &account, printer))
         }
         (Some(_), None) => Err(usage("give --account NAME: the settings have [directory]")),
         (None, Some(_)) => Err(usage("--account needs a [directory] section in the settings")),
-        (None, None) => runtime.block_on(with_provider(config, portal.url, printer)),
+        (None, None) => runtime.block_on(log_in_with_provider(config, portal.url, printer)),
     }
 }
 
 /// Reads and validates the settings in a file as a server would, without a cluster.
-fn read(path: &Path) -> Result<(LoginConfig, PortalConfig), CliError> {
+fn read_login_settings(path: &Path) -> Result<(LoginConfig, PortalConfig), CliError> {
     let mut edits = Vec::new();
     let mut secrets = SettingSecrets::new();
     for (key, value) in read_assignments(path)? {
@@ -126,17 +129,16 @@ fn read(path: &Path) -> Result<(LoginConfig, PortalConfig), CliError> {
     Ok((LoginConfig::read(reader).map_err(usage)?, PortalConfig::read(reader).map_err(usage)?))
 }
 
-async fn with_provider(
+async fn log_in_with_provider(
     config: LoginConfig,
     url: Option<String>,
     printer: Printer,
 ) -> CommandResult {
-    let missing = || {
-        usage(
+    let (Some(tokens), Some(client), Some(url)) = (config.tokens, config.client, url) else {
+        return Err(usage(
             "the portal has no login: set portal.url, [oidc] and portal.client_id, or [directory]",
-        )
+        ));
     };
-    let ((tokens, client), url) = config.tokens.zip(config.client).zip(url).ok_or_else(missing)?;
 
     let issuer = &tokens.rules().issuer;
     let metadata = Metadata::discover(tokens.fetcher(), issuer).await.map_err(unavailable)?;
@@ -148,7 +150,8 @@ async fn with_provider(
         secret: LoginSecret::generate_for_test(),
     };
 
-    let code = login.code(&ask_for_callback(&login, printer)?).map_err(login_failed)?;
+    let query = ask_for_callback(&login, printer)?;
+    let code = login.code(&query).map_err(login_failed)?;
     let now = SystemClock.now();
     let provider_login = login.redeem(tokens.fetcher(), &code, now).await.map_err(login_failed)?;
     printer
@@ -159,9 +162,12 @@ async fn with_provider(
         ..LoginView::default()
     };
     view.warnings.extend(login.warnings(&provider_login));
+
+    // The claims are printed even if they do not allow a login. The rejection is returned
+    // afterwards.
     let caller = login.caller(&provider_login, now);
     if let Ok(caller) = &caller {
-        view.describe(caller);
+        view.describe_caller(caller);
     }
     printer.print(&view)?;
 
@@ -197,11 +203,17 @@ fn ask_for_callback(login: &Login<'_>, printer: Printer) -> Result<String, CliEr
     Ok(parts.next().unwrap_or_default().to_owned())
 }
 
-async fn with_directory(directory: &Directory, name: &str, printer: Printer) -> CommandResult {
-    let password = SecretString::from(match std::io::stdin().is_terminal() {
-        true => rpassword::prompt_password(format!("Password of {name}: ")).map_err(usage)?,
-        false => read_line()?,
-    });
+async fn log_in_with_directory(
+    directory: &Directory,
+    name: &str,
+    printer: Printer,
+) -> CommandResult {
+    let password = if std::io::stdin().is_terminal() {
+        rpassword::prompt_password(format!("Password of {name}: ")).map_err(usage)?
+    } else {
+        read_line()?
+    };
+    let password = SecretString::from(password);
 
     let mut view = LoginView::default();
     for (controller, fault) in directory.check_controllers().await {
@@ -211,14 +223,15 @@ async fn with_directory(directory: &Directory, name: &str, printer: Printer) -> 
         }
     }
 
-    let found =
-        directory.find(AccountQuery::Name(name), SystemClock.now()).await.map_err(unavailable)?;
-    let mut found =
-        found.ok_or_else(|| denied(format!("the domain has no person named {name:?}")))?;
-    let account = found.account.clone();
+    let mut entry = directory
+        .find(AccountQuery::Name(name), SystemClock.now())
+        .await
+        .map_err(unavailable)?
+        .ok_or_else(|| denied(format!("the domain has no person named {name:?}")))?;
+    let account = entry.account.clone();
 
     let lockout = account.lockout;
-    view.describe(&account.caller);
+    view.describe_caller(&account.caller);
     view.claims = [
         ("lockout threshold", json!(lockout.threshold)),
         ("attempts at the portal", json!(lockout.limit)),
@@ -246,7 +259,7 @@ async fn with_directory(directory: &Directory, name: &str, printer: Printer) -> 
         ));
     }
 
-    match found.check_password(password.expose_secret()).await.map_err(unavailable)? {
+    match entry.check_password(password.expose_secret()).await.map_err(unavailable)? {
         PasswordCheck::Accepted => Ok(Exit::Ok),
         PasswordCheck::MustChange => Err(denied("the password must be changed first")),
         PasswordCheck::Refused => {

@@ -43,7 +43,8 @@ pub(in crate::setup) async fn request_admission(
 ) -> Result<Admission, CliError> {
     let key = DeviceKey::generate().map_err(failed)?;
     let pb::Invitation { token, ca, .. } = invitation.0.clone();
-    let mut inviter = JoinServiceClient::new(transport::accept_inviter(&ca, printer).await?);
+    let channel = transport::accept_inviter(&ca, printer).await?;
+    let mut inviter = JoinServiceClient::new(channel);
 
     let seal_to = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng());
     let nonce = random_bytes();
@@ -60,12 +61,13 @@ pub(in crate::setup) async fn request_admission(
     printer.progress(format!("confirmation code: {code}"));
 
     let answer = inviter.join(pb::JoinRequest { nonce }).await.map_err(refused)?;
-    open(answer.into_inner(), &key, &seal_to)
+    open_admission(answer.into_inner(), &key, &seal_to)
 }
 
 /// Returns the error for a call that the inviter has refused, or whose connection has failed.
 fn refused(status: Status) -> CliError {
-    // Only an error of the transport has a source.
+    // A status with a source comes from the transport. A status without a source is the inviter's
+    // own refusal.
     if std::error::Error::source(&status).is_none() {
         return CliError::failed(status.message());
     }
@@ -77,7 +79,7 @@ fn refused(status: Status) -> CliError {
     ))
 }
 
-fn open(
+fn open_admission(
     answer: pb::JoinResponse,
     key: &DeviceKey,
     seal_to: &PrivateKey,
@@ -98,8 +100,8 @@ fn open(
     let common: toml::Table = configuration
         .parse()
         .map_err(|error| CliError::failed(format!("the answer's configuration: {error}")))?;
-    let cluster = common.get("cluster_id").and_then(toml::Value::as_str).unwrap_or_default();
-    let cluster: ClusterId = cluster.parse()?;
+    let cluster: ClusterId =
+        common.get("cluster_id").and_then(toml::Value::as_str).unwrap_or_default().parse()?;
     let node = NodeId::new(node_id);
 
     let root = if root_key.is_empty() {
@@ -111,7 +113,7 @@ fn open(
     };
 
     let portal = PortalFiles { certificate: portal_certificate, key: Zeroizing::new(portal_key) };
-    let portal = Some(portal).filter(|portal| !portal.certificate.is_empty());
+    let portal = if portal.certificate.is_empty() { None } else { Some(portal) };
     let administrator = administrator.iter().map(|der| der.to_vec()).collect();
     let renewals = Zeroizing::new(renewals);
     let key_file = Zeroizing::new([key.expose_pem().as_str(), renewals.as_str()].concat());

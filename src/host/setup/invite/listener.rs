@@ -46,7 +46,8 @@ pub(super) struct JoinListener {
     /// The URI of the new server's identity.
     uri: String,
     /// The channel for passing on the candidate; `None` once the first valid introduction has taken
-    /// it. A second introduction would be another guess at the confirmation code.
+    /// it. Only one introduction is accepted, because each further introduction would give an
+    /// attacker another guess at the confirmation code.
     unused: Mutex<Option<oneshot::Sender<Candidate>>>,
     introduced: Mutex<Option<Introduced>>,
 }
@@ -83,9 +84,9 @@ impl JoinService for JoinListener {
 
         let candidate = self.unused.lock().take().ok_or_else(|| Status::permission_denied(USED))?;
         let nonce = random_bytes();
-        let introduced =
+        let introduction =
             Introduced { request, key, seal_to, inviter_nonce: nonce.clone(), candidate };
-        *self.introduced.lock() = Some(introduced);
+        *self.introduced.lock() = Some(introduction);
         Ok(Response::new(pb::IntroduceResponse { nonce }))
     }
 
@@ -94,19 +95,24 @@ impl JoinService for JoinListener {
         request: Request<pb::JoinRequest>,
     ) -> Result<Response<pb::JoinResponse>, Status> {
         let nonce = request.into_inner().nonce;
-        let revealed = commitment(&nonce);
-        let introduced =
-            self.introduced.lock().take_if(|known| known.request.commitment == revealed);
-        let Some(Introduced { request, key, seal_to, inviter_nonce, candidate }) = introduced
+        let expected_commitment = commitment(&nonce);
+
+        // The introduction is taken only if the nonce matches its commitment. A call with a wrong
+        // nonce leaves it in place for the genuine joiner.
+        let introduction = self
+            .introduced
+            .lock()
+            .take_if(|introduction| introduction.request.commitment == expected_commitment);
+        let Some(Introduced { request, key, seal_to, inviter_nonce, candidate }) = introduction
         else {
             return Err(Status::permission_denied("nonce: no introduction has committed to it"));
         };
 
         let code = confirmation_code(&self.invitation, &request, &inviter_nonce, &nonce);
         let (reply, answer) = oneshot::channel();
-        let ended = || Status::aborted("`holdfast cluster invite` has ended");
-        candidate.send(Candidate { code, key, seal_to, reply }).map_err(|_| ended())?;
-        answer.await.map_err(|_| ended())?.map(Response::new)
+        let ended_error = || Status::aborted("`holdfast cluster invite` has ended");
+        candidate.send(Candidate { code, key, seal_to, reply }).map_err(|_| ended_error())?;
+        answer.await.map_err(|_| ended_error())?.map(Response::new)
     }
 }
 

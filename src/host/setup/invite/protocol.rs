@@ -36,16 +36,20 @@ impl Invitation {
         };
         let text = text.map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
 
-        let bytes = text.trim().strip_prefix(PREFIX);
-        let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
-        let decoded = bytes.and_then(|bytes| pb::Invitation::decode(bytes.as_slice()).ok());
-        decoded.filter(|invitation| !invitation.host.is_empty()).map(Self).ok_or_else(|| {
-            CliError::usage("this is not a complete invitation from `holdfast cluster invite`")
-        })
+        text.trim()
+            .strip_prefix(PREFIX)
+            .and_then(|text| URL_SAFE_NO_PAD.decode(text).ok())
+            .and_then(|bytes| pb::Invitation::decode(bytes.as_slice()).ok())
+            .filter(|invitation| !invitation.host.is_empty())
+            .map(Self)
+            .ok_or_else(|| {
+                CliError::usage("this is not a complete invitation from `holdfast cluster invite`")
+            })
     }
 
-    /// Rejects a `--host` other than the invited one, for which the certificate would not be valid,
-    /// a restore that only one side expects, and an inviter of a preview.
+    /// Checks that the invitation fits this run. Fails if it comes from a preview version, if
+    /// `host` is not the invited host (the certificate would not be valid for it), or if only one
+    /// of the two sides expects a restore.
     pub(in crate::setup) fn check(&self, host: &str, restores: bool) -> Result<(), CliError> {
         check_protocol(self.0.protocol_version).map_err(|error| {
             CliError::usage(format!("the invitation is from a preview: {error}"))
@@ -108,6 +112,8 @@ pub(super) fn confirmation_code(
     }
 
     let digest = hash.finalize();
+
+    // The digest is read as one big-endian number, modulo 10^8.
     let number = digest.iter().fold(0, |rest, byte| (rest * 256 + u64::from(*byte)) % 100_000_000);
     format!("{:04}-{:04}", number / 10_000, number % 10_000)
 }

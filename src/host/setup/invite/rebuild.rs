@@ -15,8 +15,9 @@ use holdfast_core::domain::NodeId;
 use super::POLL_INTERVAL;
 use crate::restore::own_identity;
 
-/// Interval between the messages that the first host is still restoring the backup. Its duration
-/// depends on the size of the backup, and only that host sees its progress, so it is not limited.
+/// Interval between the messages that the first host is still restoring the backup. The restore has
+/// no timeout, because its duration depends on the size of the backup, and only that host sees its
+/// progress.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of voters with which a cluster survives the failure of one server.
 const FULL_CLUSTER_VOTERS: usize = 3;
@@ -47,12 +48,17 @@ pub(super) async fn resume(
     client: &Client,
     root_file: Option<&Path>,
 ) -> Result<(), CliError> {
-    let status = client.status(false).await?;
+    let status = client.status().await?;
     let node = status.node_id;
     let is_alone = status.members.len() == 1;
-    let Some(restored) = status.restored.filter(|_| is_alone || status.leader_id != 0) else {
-        let message = format!("the old server {node} runs on the first host: stop all old servers");
-        return Err(CliError::new(Exit::Conflict, message));
+    let has_leader = status.leader_id != 0;
+    let restored = match status.restored {
+        Some(restored) if is_alone || has_leader => restored,
+        Some(_) | None => {
+            let message =
+                format!("the old server {node} runs on the first host: stop all old servers");
+            return Err(CliError::new(Exit::Conflict, message));
+        }
     };
 
     context.printer.progress(format!(
@@ -61,7 +67,9 @@ pub(super) async fn resume(
         time(restored.state_time_ms)
     ));
 
-    // A cluster that has grown was unsealed before, so it can only have been sealed deliberately.
+    // Servers can only join an unsealed cluster. A cluster with several members has therefore been
+    // unsealed already. If it is sealed now, that was deliberate, and this command must not unseal
+    // it.
     if is_alone {
         await_confirmation(context, client, NodeId::new(node), root_file).await
     } else {
@@ -78,13 +86,13 @@ pub(super) async fn await_confirmation(
     root_file: Option<&Path>,
 ) -> Result<(), CliError> {
     let printer = context.printer;
-    let mut reminded: Option<Instant> = None;
+    let mut last_reminder: Option<Instant> = None;
     while is_confirmed(client, node).await?.is_none() {
-        if reminded.is_none_or(|at| at.elapsed() > REMINDER_INTERVAL) {
+        if last_reminder.is_none_or(|reminder| reminder.elapsed() > REMINDER_INTERVAL) {
             printer.progress(
                 "waiting until the backup is restored. If that fails, press Ctrl-C and start again",
             );
-            reminded = Some(Instant::now());
+            last_reminder = Some(Instant::now());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -97,7 +105,7 @@ pub(super) async fn await_confirmation(
     printer.progress(format!(
         "  holdfast cluster confirm-restore{}{}",
         key_flag.unwrap_or_default(),
-        flags(&context.connection)
+        connection_flags(&context.connection)
     ));
     printer.progress(
         "waiting for that; this command then unseals the cluster and invites the other hosts",
@@ -107,13 +115,13 @@ pub(super) async fn await_confirmation(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
-    if client.seal_status(true).await?.share_set.is_none() {
+    if client.confirmed_seal_status().await?.share_set.is_none() {
         client.unseal_cluster().await?;
     } else {
         printer.progress(
             "waiting until the holders of the shares have run `holdfast root-key unseal`",
         );
-        while client.seal_status(true).await?.cluster_sealed {
+        while client.confirmed_seal_status().await?.cluster_sealed {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -124,7 +132,7 @@ pub(super) async fn await_confirmation(
 
 /// Returns whether the restore on `node` is confirmed, or `None` if no server responds.
 async fn is_confirmed(client: &Client, node: NodeId) -> Result<Option<bool>, CliError> {
-    match client.status(false).await {
+    match client.status().await {
         Ok(status) if status.node_id == node.get() => {
             Ok(status.restored.map(|restored| restored.confirmed))
         }
@@ -138,11 +146,13 @@ async fn is_confirmed(client: &Client, node: NodeId) -> Result<Option<bool>, Cli
 }
 
 /// Returns the flags with which another command reaches the cluster in the same way.
-fn flags(connection: &ConnectionArgs) -> String {
+fn connection_flags(connection: &ConnectionArgs) -> String {
     let ConnectionArgs { addr, cacert, cert, key, .. } = connection;
     let mut flags = format!(" --addr {}", addr.as_deref().unwrap_or_default());
     for (flag, path) in [("cacert", cacert), ("cert", cert), ("key", key)] {
-        flags.extend(path.as_ref().map(|path| format!(" --{flag} {}", path.display())));
+        if let Some(path) = path {
+            flags += &format!(" --{flag} {}", path.display());
+        }
     }
     flags
 }
@@ -150,7 +160,7 @@ fn flags(connection: &ConnectionArgs) -> String {
 /// Prints the status of the rebuilt cluster, with the exit code of `holdfast cluster status`. A
 /// cluster that was rebuilt on fewer than three hosts only gets a note.
 pub(super) async fn report(context: &Context, client: &Client) -> CommandResult {
-    let voters = client.status(false).await?.members.iter().filter(|member| member.voter).count();
+    let voters = client.status().await?.members.iter().filter(|member| member.voter).count();
     if voters < FULL_CLUSTER_VOTERS {
         context.printer.progress(format!(
             "the cluster has {voters} of {FULL_CLUSTER_VOTERS} servers: add the others with \
@@ -159,10 +169,10 @@ pub(super) async fn report(context: &Context, client: &Client) -> CommandResult 
         return Ok(Exit::Ok);
     }
 
-    let needs_shares = client.seal_status(true).await?.share_set.is_some();
-    let begun = Instant::now();
-    while begun.elapsed() < SETTLE_TIMEOUT {
-        let members = client.status(true).await?.members;
+    let needs_shares = client.confirmed_seal_status().await?.share_set.is_some();
+    let start_time = Instant::now();
+    while start_time.elapsed() < SETTLE_TIMEOUT {
+        let members = client.status_of_all_members().await?.members;
         let revision = members.iter().map(|member| member.settings_revision).max();
         let is_settled = members.iter().all(|member| {
             (member.unsealed || needs_shares)

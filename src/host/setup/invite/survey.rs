@@ -1,5 +1,6 @@
-//! Determines how far a host has joined. The cluster and the host hold all state of a join, so
-//! `holdfast cluster invite` resumes when it is run again, on any machine.
+//! Determines how far a host has got in joining the cluster. The cluster and the host hold all
+//! state of a join, so `holdfast cluster invite` can resume the join when it is run again, on any
+//! machine.
 
 use std::time::Duration;
 
@@ -10,11 +11,14 @@ use holdfast_core::crypto::Authority;
 use holdfast_core::domain::{DenialSubject, Fingerprint, NodeId};
 use holdfast_proto::v1;
 
-use super::transport::server_certificate;
+use super::transport::fetch_server_certificate;
 use crate::setup::host::CLIENT_PORT;
 
 /// Interval at which a host is checked for a running server while its invitation is open.
 pub(super) const SURVEY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The `joining_node_id` of a denial that does not belong to a join.
+const NOT_JOINING: u64 = 0;
 
 /// A server that runs on an invited host.
 #[derive(Debug, Clone, Copy)]
@@ -41,29 +45,42 @@ pub(super) struct Survey<'a> {
     pub(super) replaces_host: bool,
 }
 
+/// A server whose certificate is denied until it has joined.
+#[derive(Clone, Copy)]
+struct PendingJoin {
+    node: NodeId,
+    certificate: Fingerprint,
+}
+
 impl Survey<'_> {
     /// Returns the state of the host.
     ///
     /// # Errors
-    /// Fails if a voter has the host's address, and either responds although it is to be replaced,
-    /// or does not respond and is not to be replaced.
+    /// Fails in two cases if a voter has the host's address: the voter responds although it is to
+    /// be replaced, or it does not respond and is not to be replaced.
     pub(super) async fn state(&self) -> Result<HostState, CliError> {
         let host = self.host;
-        // This read is linearizable, so the status that follows it has every removal.
+        // The denials are read first. That read is linearizable, so the status that is read next
+        // already reflects every removal of a member.
         let mut joining = self.client.denials().await?;
-        joining.retain(|denial| denial.joining_node_id != 0);
-        let status = self.client.status_with_leader(true).await?;
+        joining.retain(|denial| denial.joining_node_id != NOT_JOINING);
+        let status = self.client.status_of_all_members_with_leader().await?;
 
-        let presented =
-            if joining.is_empty() { None } else { server_certificate(host, self.node_ca).await };
-        let admitted = presented.and_then(|certificate| {
+        let presented_certificate = if joining.is_empty() {
+            None
+        } else {
+            fetch_server_certificate(host, self.node_ca).await
+        };
+        let pending_join = presented_certificate.and_then(|certificate| {
             let subject = DenialSubject::Certificate(certificate).to_string();
             let denial = joining.iter().find(|denial| denial.subject == subject)?;
-            Some((NodeId::new(denial.joining_node_id), certificate))
+            Some(PendingJoin { node: NodeId::new(denial.joining_node_id), certificate })
         });
 
-        let here = members_at(&status, host);
-        if let Some((node, member)) = here.iter().copied().find(|(_, member)| member.reachable) {
+        let host_members = members_at(&status, host);
+        if let Some((node, member)) =
+            host_members.iter().copied().find(|(_, member)| member.reachable)
+        {
             if member.voter && self.replaces_host {
                 return Err(conflict(format!(
                     "server {node} ({host}) is running and has a vote, so nothing was changed. If \
@@ -71,7 +88,9 @@ impl Survey<'_> {
                 )));
             }
 
-            let denied = admitted.filter(|(id, _)| *id == node).map(|(_, denied)| denied);
+            // A non-voter whose join is still denied counts as running only if the host presents
+            // the denied certificate.
+            let denied = pending_join.filter(|join| join.node == node).map(|join| join.certificate);
             let is_denied = joining.iter().any(|denial| denial.joining_node_id == node.get());
             if member.voter || denied.is_some() || !is_denied {
                 let is_voter = member.voter;
@@ -79,7 +98,7 @@ impl Survey<'_> {
             }
         }
 
-        if let Some((node, member)) = here.iter().find(|(_, member)| member.voter)
+        if let Some((node, member)) = host_members.iter().find(|(_, member)| member.voter)
             && !self.replaces_host
         {
             return Err(conflict(format!(
@@ -89,16 +108,21 @@ impl Survey<'_> {
             )));
         }
 
-        if let Some((node, certificate)) = admitted {
+        if let Some(PendingJoin { node, certificate }) = pending_join {
             return Ok(HostState::Running(Running::Admitted { node, certificate }));
         }
 
-        // The id of an unfinished join is not reused either, so that one id has one certificate.
-        let members = status.members.iter().filter_map(|member| member.node.as_ref());
-        let used = members.map(|spec| spec.node_id);
-        let used = used.chain(joining.iter().map(|denial| denial.joining_node_id));
-        let next = used.map(|id| id.saturating_add(1)).fold(status.unused_node_id, u64::max);
-        Ok(HostState::Empty(NodeId::new(next)))
+        // The new id is above the ids of all members and of all unfinished joins. An unfinished
+        // join's id is not reused, so that no id ever has two certificates.
+        let next_id = status
+            .members
+            .iter()
+            .filter_map(|member| member.node.as_ref())
+            .map(|spec| spec.node_id)
+            .chain(joining.iter().map(|denial| denial.joining_node_id))
+            .map(|id| id.saturating_add(1))
+            .fold(status.unused_node_id, u64::max);
+        Ok(HostState::Empty(NodeId::new(next_id)))
     }
 
     /// Waits until a server runs on the host, as it does again after a reboot.
@@ -119,9 +143,8 @@ fn conflict(message: String) -> CliError {
 }
 
 fn is_at(address: &str, host: &str) -> bool {
-    let matches_host =
-        |parsed: Address| parsed.host().eq_ignore_ascii_case(host) && parsed.port() == CLIENT_PORT;
-    address.parse().is_ok_and(matches_host)
+    let Ok(address) = address.parse::<Address>() else { return false };
+    address.host().eq_ignore_ascii_case(host) && address.port() == CLIENT_PORT
 }
 
 /// Returns the members that have the address of an invited host.
@@ -129,11 +152,15 @@ pub(super) fn members_at<'a>(
     status: &'a v1::GetStatusResponse,
     host: &str,
 ) -> Vec<(NodeId, &'a v1::MemberStatus)> {
-    let at_host = |member: &'a v1::MemberStatus| {
-        let spec = member.node.as_ref().filter(|spec| is_at(&spec.client_address, host))?;
-        Some((NodeId::new(spec.node_id), member))
-    };
-    status.members.iter().filter_map(at_host).collect()
+    let mut members = Vec::new();
+    for member in &status.members {
+        if let Some(spec) = &member.node
+            && is_at(&spec.client_address, host)
+        {
+            members.push((NodeId::new(spec.node_id), member));
+        }
+    }
+    members
 }
 
 /// What `--replace` refers to.
@@ -154,19 +181,23 @@ pub(super) async fn resolve_replacement(
     old: &NamedNode,
     host: Option<&str>,
 ) -> Result<(String, Replaced), CliError> {
-    let status = client.status_with_leader(false).await.map_err(|error| {
+    let status = client.status_with_leader().await.map_err(|error| {
         let mut error = CliError::from(error);
         error.add_advice("if --config is from the lost server, give the --addr of another".into());
         error
     })?;
 
-    let specs = status.members.into_iter().filter_map(|member| member.node);
-    let mut addresses: Vec<_> =
-        specs.map(|spec| (NodeId::new(spec.node_id), spec.client_address)).collect();
+    let mut addresses: Vec<_> = status
+        .members
+        .into_iter()
+        .filter_map(|member| member.node)
+        .map(|spec| (NodeId::new(spec.node_id), spec.client_address))
+        .collect();
     if matches!(old, NamedNode::Host(_)) {
-        // After an interruption, the old and the new server can have the same address.
-        let mut seen = std::collections::BTreeSet::new();
-        addresses.retain(|(_, address)| seen.insert(address.to_ascii_lowercase()));
+        // After an interrupted replacement, the old and the new server can have the same address.
+        // Keep only the first member at each address, so that the host name is not ambiguous.
+        let mut seen_addresses = std::collections::BTreeSet::new();
+        addresses.retain(|(_, address)| seen_addresses.insert(address.to_ascii_lowercase()));
     }
 
     let node = old.id_among(&addresses).map_err(|mut error| {

@@ -60,27 +60,31 @@ pub(super) struct Template {
 impl Template {
     /// Reads a configuration file, and the portal's certificate and key if it names any.
     pub(super) fn load(path: &Path) -> Result<Self, CliError> {
-        let invalid =
+        let invalid_config_error =
             |problem: String| CliError::usage(format!("--config: {}: {problem}", path.display()));
         let text = text::read(path, MAX_FILE_BYTES).map_err(|error| {
-            invalid(format!("{error}. Give a copy of a server's /etc/holdfast/server.toml"))
+            invalid_config_error(format!(
+                "{error}. Give a copy of a server's /etc/holdfast/server.toml"
+            ))
         })?;
-        let layer: Layer = toml::from_str(&text).map_err(|error| invalid(error.to_string()))?;
+        let layer: Layer =
+            toml::from_str(&text).map_err(|error| invalid_config_error(error.to_string()))?;
 
         if let Some(key) = host_specific_key(&layer) {
-            return Err(invalid(format!(
+            return Err(invalid_config_error(format!(
                 "{key} applies only to that host. Give a copy of the file without it, and set it \
                  on each new server afterwards"
             )));
         }
 
         let mut shared: toml::Table =
-            toml::from_str(&text).map_err(|error| invalid(error.to_string()))?;
+            toml::from_str(&text).map_err(|error| invalid_config_error(error.to_string()))?;
         shared.retain(|key, _| SHARED_KEYS.contains(&key));
 
-        let addresses = layer.public_addresses.iter().flatten();
-        let public_hosts = addresses.map(|text| Ok(text.parse::<Address>()?.host().to_owned()));
-        let public_hosts = public_hosts.collect::<Result<_, CliError>>()?;
+        let mut public_hosts = Vec::new();
+        for address in layer.public_addresses.iter().flatten() {
+            public_hosts.push(address.parse::<Address>()?.host().to_owned());
+        }
 
         let mut portal = None;
         if let Some(toml::Value::Table(table)) = shared.get_mut("portal") {
@@ -88,10 +92,11 @@ impl Template {
             if let (Some(cert), Some(key)) = (&layer.portal.cert, &layer.portal.key)
                 && layer.portal.cert != layer.tls.cert
             {
-                let certificate = read_beside(path, cert).map_err(invalid)?.as_str().to_owned();
+                let certificate =
+                    read_beside(path, cert).map_err(invalid_config_error)?.as_str().to_owned();
                 portal = Some(PortalFiles {
                     certificate,
-                    key: read_beside(path, key).map_err(invalid)?,
+                    key: read_beside(path, key).map_err(invalid_config_error)?,
                 });
                 for (key, name) in [("cert", PortalFiles::CERTIFICATE), ("key", PortalFiles::KEY)] {
                     table.insert(key.to_owned(), host::etc(name).display().to_string().into());
@@ -121,9 +126,10 @@ fn host_specific_key(layer: &Layer) -> Option<&'static str> {
     keys.into_iter().find_map(|(key, is_own)| is_own.then_some(key))
 }
 
-/// Reads a file that the configuration at `config` names. A copy of a configuration comes from a
-/// server, which must not be able to name other files of the administrator's machine. Such a file
-/// must therefore be beside the copy.
+/// Reads a file that the configuration at `config` names. If `config` is a copy from a server, that
+/// server must not be able to make this command read arbitrary files on the administrator's
+/// machine. In that case only the portal's two file names are accepted, and the file is read from
+/// the directory of the copy.
 fn read_beside(config: &Path, file: &Path) -> Result<Zeroizing<String>, String> {
     let is_local = config == host::etc("server.toml");
     let name = file.file_name().unwrap_or_default();

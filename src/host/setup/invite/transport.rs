@@ -34,15 +34,15 @@ use crate::setup::host::CLIENT_PORT;
 const INVITER_NAME: &str = "inviter.invalid";
 /// Interval between the inviter's attempts to connect.
 const DIAL_INTERVAL: Duration = Duration::from_millis(300);
-/// Maximum number of concurrent handshakes on the new host. If it has the name of a lost server,
-/// agents and proxies connect to it too.
+/// Maximum number of concurrent handshakes on the new host. The inviter may not be the only caller:
+/// if the host reuses the name of a lost server, agents and proxies connect to it too.
 const MAX_HANDSHAKES: usize = 256;
 /// Size of the buffer between the TLS connection and the gRPC server, in bytes.
 const BUFFER_BYTES: usize = 64 * 1024;
 
 /// The inviter's side of the connection, with a certificate that exists only for one invitation.
 pub(super) struct Dialer {
-    /// The CA of that certificate, DER.
+    /// The CA that issued the inviter's one-time certificate, in DER.
     pub(super) ca: Bytes,
     tls: TlsAcceptor,
 }
@@ -54,34 +54,37 @@ impl Dialer {
         Ok(Self { ca: Bytes::copy_from_slice(&ca), tls })
     }
 
-    /// Connects to `host` as soon as it waits with the invitation, and returns its address too.
+    /// Connects to `host`, and retries until the host has been given the invitation and listens.
+    /// Returns the connection and the host's IP address.
     pub(super) async fn dial(
         &self,
         host: &str,
         printer: Printer,
     ) -> (TlsStream<TcpStream>, IpAddr) {
-        let mut reported = String::new();
+        let mut reported_failure = String::new();
         loop {
             let progress = &Progress::default();
-            let handshake = |tcp: TcpStream| {
+            let run_tls_handshake = |tcp: TcpStream| {
                 progress.run(Step::Tls, async move {
                     let address = tcp.peer_addr()?.ip().to_canonical();
                     Ok((self.tls.accept(tcp).await?, address))
                 })
             };
-            let failure = match net::connect_with(host, CLIENT_PORT, progress, handshake).await {
-                Ok(connected) => return connected,
-                // The port is closed until the invitation is pasted.
-                Err(error) if error.kind() == ErrorKind::ConnectionRefused => String::new(),
-                Err(error) => error.context(host_and_port(host, CLIENT_PORT)).to_string(),
-            };
+            let failure =
+                match net::connect_with(host, CLIENT_PORT, progress, run_tls_handshake).await {
+                    Ok(connection) => return connection,
+                    // The host opens the port only after the invitation is pasted, so a refused
+                    // connection is expected and is not reported.
+                    Err(error) if error.kind() == ErrorKind::ConnectionRefused => String::new(),
+                    Err(error) => error.context(host_and_port(host, CLIENT_PORT)).to_string(),
+                };
 
-            if !failure.is_empty() && failure != reported {
+            if !failure.is_empty() && failure != reported_failure {
                 printer.progress(format!(
                     "{failure}. Check the name, the firewall and the clock, that no server runs \
                      there, and that it has this invitation; retrying"
                 ));
-                reported = failure;
+                reported_failure = failure;
             }
 
             tokio::time::sleep(DIAL_INTERVAL).await;
@@ -91,20 +94,27 @@ impl Dialer {
 
 /// Returns the fingerprint of the certificate of the server that runs on `host`, or `None` if no
 /// server of this cluster responds there.
-pub(super) async fn server_certificate(host: &str, node_ca: &Authority) -> Option<Fingerprint> {
+pub(super) async fn fetch_server_certificate(
+    host: &str,
+    node_ca: &Authority,
+) -> Option<Fingerprint> {
     let tls = TlsConnector::from(client_config(node_ca, None).ok()?);
     let name = ServerName::try_from(host.to_owned()).ok()?;
 
     let progress = &Progress::default();
-    let handshake = |tcp: TcpStream| progress.run(Step::Tls, tls.connect(name.clone(), tcp));
-    let connection = net::connect_with(host, CLIENT_PORT, progress, handshake).await.ok()?;
+    let connection = net::connect_with(host, CLIENT_PORT, progress, |tcp: TcpStream| {
+        progress.run(Step::Tls, tls.connect(name.clone(), tcp))
+    })
+    .await
+    .ok()?;
     connection.get_ref().1.peer_certificates()?.first().map(|der| Fingerprint::of(der))
 }
 
-/// Serves the join service on one connection until that ends. The outcome of the join shows a
-/// failure of the connection.
+/// Serves the join service on one connection until the connection ends. A connection error is not
+/// returned, because it also shows in the outcome of the join.
 pub(super) async fn serve(mut connection: TlsStream<TcpStream>, listener: JoinListener) {
-    // tonic accepts an in-memory stream, but no TLS stream that it has not created itself.
+    // tonic does not accept a TLS stream that it has not created itself. So give it one end of an
+    // in-memory stream, and copy between the other end and the TLS connection.
     let (mut near, far) = tokio::io::duplex(BUFFER_BYTES);
     let incoming = stream::iter([Ok::<_, io::Error>(far)]).chain(stream::pending());
     let server = Server::builder().add_service(JoinServiceServer::new(listener));
@@ -125,19 +135,27 @@ pub(super) async fn accept_inviter(ca: &[u8], printer: Printer) -> Result<Channe
         "waiting until `holdfast cluster invite` connects to port {CLIENT_PORT}"
     ));
 
-    let handshakes = stream::repeat(()).then(|()| socket.accept()).map(|accepted| async {
-        let handshake = tls.connect(name.clone(), accepted.ok()?.0);
-        timeout(Step::Tls.timeout(), handshake).await.ok()?.ok()
-    });
-    let verified = handshakes.buffer_unordered(MAX_HANDSHAKES).filter_map(std::future::ready);
-    let Ok(Some(connection)) = timeout(INVITATION_LIFETIME, Box::pin(verified).next()).await else {
+    let connections = stream::repeat(())
+        .then(|()| socket.accept())
+        .map(|accepted| async {
+            let handshake = tls.connect(name.clone(), accepted.ok()?.0);
+            timeout(Step::Tls.timeout(), handshake).await.ok()?.ok()
+        })
+        .buffer_unordered(MAX_HANDSHAKES)
+        .filter_map(std::future::ready);
+    let Ok(Some(connection)) = timeout(INVITATION_LIFETIME, Box::pin(connections).next()).await
+    else {
         return Err(CliError::failed("`holdfast cluster invite` has not connected within an hour"));
     };
 
+    // There is only this one connection, so the connector fails if tonic tries to reconnect.
     let mut connection = Some(TokioIo::new(connection));
-    let once = tower::service_fn(move |_| {
+    let connector = tower::service_fn(move |_| {
         std::future::ready(connection.take().ok_or(io::Error::from(ErrorKind::NotConnected)))
     });
-    let endpoint = Endpoint::from_static("http://inviter.invalid").timeout(INVITATION_LIFETIME);
-    endpoint.connect_with_connector(once).await.map_err(failed)
+    Endpoint::from_static("http://inviter.invalid")
+        .timeout(INVITATION_LIFETIME)
+        .connect_with_connector(connector)
+        .await
+        .map_err(failed)
 }
