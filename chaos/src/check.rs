@@ -56,12 +56,10 @@ pub const HISTORY_FILE: &str = "history.jsonl";
 
 /// Checks the run recorded in a directory. Read errors are reported in the verdict.
 pub fn check_dir(dir: &Path) -> Verdict {
-    let (events, problem) = match read(&dir.join(HISTORY_FILE)) {
-        Ok(read) => read,
-        Err(error) => (Vec::new(), Some(format!("{error:#}"))),
-    };
-
-    check_with(&events, problem)
+    match read_history_file(&dir.join(HISTORY_FILE)) {
+        Ok(file) => check_with(&file.events, file.parse_error),
+        Err(error) => check_with(&[], Some(format!("{error:#}"))),
+    }
 }
 
 /// Runs all checkers on a history.
@@ -95,12 +93,18 @@ fn check_with(events: &[Event], problem: Option<String>) -> Verdict {
     ];
 
     let results = checkers.iter().map(|check| check(&history)).collect();
-    Verdict::new(history.begin, results, stats::figures(&history))
+    Verdict::new(history.begin, results, stats::compute_figures(&history))
 }
 
-/// Reads events up to the first invalid line. Returns the events and that line's parse error, if
-/// any.
-fn read(path: &Path) -> anyhow::Result<(Vec<Event>, Option<String>)> {
+/// The readable part of a history file.
+struct HistoryFile {
+    events: Vec<Event>,
+    /// The error of the first invalid line, if there is one.
+    parse_error: Option<String>,
+}
+
+/// Reads events up to the first invalid line.
+fn read_history_file(path: &Path) -> anyhow::Result<HistoryFile> {
     let file = File::open(path).with_context(|| format!("opening {}", path.display()))?;
 
     let mut events = Vec::new();
@@ -108,9 +112,12 @@ fn read(path: &Path) -> anyhow::Result<(Vec<Event>, Option<String>)> {
         let line = line.with_context(|| format!("reading {}", path.display()))?;
         match serde_json::from_str(&line) {
             Ok(event) => events.push(event),
-            Err(error) => return Ok((events, Some(format!("line {number}: {error}")))),
+            Err(error) => {
+                let parse_error = Some(format!("line {number}: {error}"));
+                return Ok(HistoryFile { events, parse_error });
+            }
         }
     }
 
-    Ok((events, None))
+    Ok(HistoryFile { events, parse_error: None })
 }

@@ -78,9 +78,12 @@ pub struct Options {
 
 /// Returns the injected bug with the given name.
 pub fn parse_bug(name: &str) -> Result<InjectedBug, String> {
-    let bug = InjectedBug::ALL.iter().copied().find(|bug| bug.name() == name);
-    let names = || InjectedBug::ALL.iter().map(|bug| bug.name()).collect::<Vec<_>>().join(", ");
-    bug.ok_or_else(|| format!("there is no injected bug {name:?}; there are {}", names()))
+    if let Some(bug) = InjectedBug::ALL.iter().copied().find(|bug| bug.name() == name) {
+        return Ok(bug);
+    }
+
+    let names: Vec<_> = InjectedBug::ALL.iter().map(|bug| bug.name()).collect();
+    Err(format!("there is no injected bug {name:?}; there are {}", names.join(", ")))
 }
 
 /// Runs all controls and passes each outcome to `on_outcome` as soon as it is known.
@@ -88,14 +91,15 @@ pub fn run(
     options: &Options,
     on_outcome: &(dyn Fn(&ControlOutcome) + Sync),
 ) -> anyhow::Result<Vec<ControlOutcome>> {
-    let chosen = |control: &&Control| options.only.is_none_or(|only| only == control.bug);
-    let simulated = |control: &&&Control| matches!(control.harness, Harness::Simulation { .. });
-    let selected: Vec<&Control> = CONTROLS.iter().filter(chosen).collect();
+    let (simulations, chaos_runs): (Vec<&Control>, Vec<&Control>) = CONTROLS
+        .iter()
+        .filter(|control| options.only.is_none_or(|only| only == control.bug))
+        .partition(|control| matches!(control.harness, Harness::Simulation { .. }));
     let controls =
         Controls { options, without: Mutex::default(), done: Mutex::default(), on_outcome };
 
-    let todo = Mutex::new(selected.iter().filter(simulated));
-    let failed = Mutex::new(Vec::new());
+    let todo = Mutex::new(simulations.into_iter());
+    let errors = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..options.jobs.max(1) {
             scope.spawn(|| {
@@ -103,18 +107,18 @@ pub fn run(
                     let next = locked(&todo).next();
                     let Some(control) = next else { return };
                     if let Err(error) = controls.run_control(control) {
-                        locked(&failed).push(error);
+                        locked(&errors).push(error);
                     }
                 }
             });
         }
     });
-    if let Some(error) = locked(&failed).pop() {
+    if let Some(error) = locked(&errors).pop() {
         return Err(error);
     }
 
     // Runs with real servers need the whole machine, so they run one at a time.
-    for control in selected.iter().filter(|control| !simulated(control)) {
+    for control in chaos_runs {
         controls.run_control(control)?;
     }
 
@@ -129,10 +133,17 @@ fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
+/// The harness and the seed that determine a run without a bug.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RunKey {
+    harness: String,
+    seed: u64,
+}
+
 struct Controls<'a> {
     options: &'a Options,
     /// Cached results of runs without a bug, which several controls may share.
-    without: Mutex<BTreeMap<(String, u64), SeedResult>>,
+    without: Mutex<BTreeMap<RunKey, SeedResult>>,
     done: Mutex<Vec<ControlOutcome>>,
     on_outcome: &'a (dyn Fn(&ControlOutcome) + Sync),
 }
@@ -143,13 +154,14 @@ impl Controls<'_> {
         let SeedRange { first, count } = control.harness.seeds();
         let mut seed = first;
         let mut result = self.run_seed(control, Some(bug), seed)?;
-        // A bug has several symptoms, and an unexpected one may appear first.
+        // A bug has several symptoms, and an unexpected checker may be the first to report one. Try
+        // further seeds until an expected checker detects the bug.
         while !result.detected_by(control.expected) && seed + 1 < first + count {
             seed += 1;
             result = self.run_seed(control, Some(bug), seed)?;
         }
 
-        let without = self.without(control, seed)?;
+        let without = self.run_without_bug(control, seed)?;
         let outcome = ControlOutcome {
             bug,
             does: control.bug.does(),
@@ -157,7 +169,7 @@ impl Controls<'_> {
             expected: control.expected,
             seeds: seed - first + 1,
             seed,
-            fault: fault(control.expected, &result, &without),
+            fault: failure_reason(control.expected, &result, &without),
             seen: result,
             without,
         };
@@ -167,10 +179,10 @@ impl Controls<'_> {
         Ok(())
     }
 
-    fn without(&self, control: &Control, seed: u64) -> anyhow::Result<SeedResult> {
-        let key = (control.harness.to_string(), seed);
-        if let Some(known) = locked(&self.without).get(&key) {
-            return Ok(known.clone());
+    fn run_without_bug(&self, control: &Control, seed: u64) -> anyhow::Result<SeedResult> {
+        let key = RunKey { harness: control.harness.to_string(), seed };
+        if let Some(result) = locked(&self.without).get(&key) {
+            return Ok(result.clone());
         }
 
         let result = self.run_seed(control, None, seed)?;
@@ -184,7 +196,7 @@ impl Controls<'_> {
         bug: Option<&str>,
         seed: u64,
     ) -> anyhow::Result<SeedResult> {
-        let name = format!("{}-{}-{seed}", bug.unwrap_or("none"), control.harness.short());
+        let name = format!("{}-{}-{seed}", bug.unwrap_or("none"), control.harness.short_name());
         let out = self.options.out.join(name);
 
         match &control.harness {
@@ -193,14 +205,14 @@ impl Controls<'_> {
                 simulated::run(program, bug, faults, seed, &out.with_extension("txt"))
             }
             Harness::Chaos { faults, seconds, .. } => {
-                chaos(&self.options.programs.server, bug, faults, *seconds, seed, &out)
+                run_chaos(&self.options.programs.server, bug, faults, *seconds, seed, &out)
             }
         }
     }
 }
 
 /// Returns the reason why a control failed, or `None` if it passed.
-fn fault(expected: &[&str], result: &SeedResult, without: &SeedResult) -> Option<String> {
+fn failure_reason(expected: &[&str], result: &SeedResult, without: &SeedResult) -> Option<String> {
     if !without.checkers.is_empty() {
         return Some(format!(
             "without the bug as well: {}: {}",
@@ -212,14 +224,16 @@ fn fault(expected: &[&str], result: &SeedResult, without: &SeedResult) -> Option
     if result.checkers.is_empty() {
         return Some("not caught".to_owned());
     }
+    if !result.detected_by(expected) {
+        let checkers = result.checkers.join(", ");
+        return Some(format!("caught by {checkers} instead of {}", expected.join(" or ")));
+    }
 
-    (!result.detected_by(expected)).then(|| {
-        format!("caught by {} instead of {}", result.checkers.join(", "), expected.join(" or "))
-    })
+    None
 }
 
 /// Runs this program against servers with the injected bug.
-fn chaos(
+fn run_chaos(
     server: &Path,
     bug: Option<&str>,
     faults: &[&str],
@@ -249,7 +263,8 @@ fn chaos(
     anyhow::ensure!(log.contains(&marker), "the servers did not run with {marker}");
 
     let mut checkers: Vec<String> = verdict.violated().into_iter().map(str::to_owned).collect();
-    // Insufficient load on a slow machine does not indicate a bug in the servers.
+    // Ignore the `valid` checker: it fails if a slow machine produces too little load, which does
+    // not indicate a bug in the servers.
     checkers.retain(|name| name != "valid");
     if checkers.is_empty() && verdict.judgement == Judgement::Red {
         checkers.push("unknown".to_owned());
@@ -271,13 +286,19 @@ mod tests {
     #[test]
     fn control_passes_only_if_an_expected_checker_sees_only_the_bug() {
         let passed = seen(&[]);
-        assert_eq!(fault(&["lost"], &seen(&["lost"]), &passed), None);
-        assert_eq!(fault(&["lost"], &seen(&["live", "lost"]), &passed), None);
-        assert!(fault(&["lost"], &passed, &passed).unwrap().contains("not caught"));
+        assert_eq!(failure_reason(&["lost"], &seen(&["lost"]), &passed), None);
+        assert_eq!(failure_reason(&["lost"], &seen(&["live", "lost"]), &passed), None);
+        assert!(failure_reason(&["lost"], &passed, &passed).unwrap().contains("not caught"));
         assert!(
-            fault(&["lost"], &seen(&["live"]), &passed).unwrap().contains("live instead of lost")
+            failure_reason(&["lost"], &seen(&["live"]), &passed)
+                .unwrap()
+                .contains("live instead of lost")
         );
-        assert!(fault(&["lost"], &seen(&["lost"]), &seen(&["lost"])).unwrap().contains("without"));
+        assert!(
+            failure_reason(&["lost"], &seen(&["lost"]), &seen(&["lost"]))
+                .unwrap()
+                .contains("without")
+        );
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub use interrupt::Interrupt;
 pub use line::LogLine;
 pub(crate) use members::MAX_PROMOTION_TIME;
 pub use pki::{ADMINISTRATOR, AUDITOR, HELP_DESK, READER, TestPki};
-pub use registry::{Registry, began};
+pub use registry::{Registry, process_start_time};
 pub(crate) use server::BUG_ENV;
 pub use server::{Addresses, Server, Usage};
 pub(crate) use world::find_server_binary;

@@ -109,17 +109,24 @@ pub(crate) enum TargetSelector {
     All,
 }
 
+/// The servers that a fault targets.
+struct Targets<'a> {
+    servers: Vec<&'a Server>,
+    /// Human-readable description of the servers.
+    name: String,
+}
+
 /// Selects the target servers and returns them with a description.
-async fn targets<'a>(
+async fn select_targets<'a>(
     world: &'a World,
     selector: TargetSelector,
     rng: &mut StdRng,
-) -> anyhow::Result<(Vec<&'a Server>, String)> {
+) -> anyhow::Result<Targets<'a>> {
     let leader = world.leader(LEADER_TIMEOUT).await?;
     let others: Vec<&Server> =
         world.servers().iter().filter(|server| server.host != leader.host).collect();
 
-    let hit: Vec<&Server> = match selector {
+    let servers: Vec<&Server> = match selector {
         TargetSelector::Leader => vec![leader],
         TargetSelector::Follower => others.choose(rng).into_iter().copied().collect(),
         TargetSelector::Any => world.servers().choose(rng).into_iter().collect(),
@@ -134,7 +141,7 @@ async fn targets<'a>(
         TargetSelector::All => world.servers().iter().collect(),
     };
 
-    let name = hit
+    let name = servers
         .iter()
         .map(|server| {
             let role = if server.host == leader.host { "leader" } else { "follower" };
@@ -142,7 +149,7 @@ async fn targets<'a>(
         })
         .collect::<Vec<_>>()
         .join(", ");
-    Ok((hit, name))
+    Ok(Targets { servers, name })
 }
 
 /// Polls until the closure returns a value or `limit` expires.
@@ -165,20 +172,24 @@ where
 
 /// Marks servers that a fault may terminate.
 fn mark_at_risk(servers: &[&Server]) {
-    servers.iter().for_each(|server| server.set_at_risk(true));
+    for server in servers {
+        server.set_at_risk(true);
+    }
 }
 
 /// Resumes or restarts every server that is not running.
 pub(crate) async fn restart_stopped(world: &World) -> anyhow::Result<String> {
-    let mut started = Vec::new();
+    let mut started_ids = Vec::new();
     for server in world.servers() {
         server.signal(rustix::process::Signal::CONT);
-        // Detect a process that has just exited.
-        let ended = server.ended().await?;
-        if ended.is_some() || server.pid().is_none() {
-            // Start all servers at once, as after a power failure, when none waits for another.
-            world.registry().register_process(server.spawn().await?);
-            started.push(server.id());
+        // `pid` keeps its value until `ended` has noticed the exit, so call `ended` first.
+        let exit_status = server.ended().await?;
+        if exit_status.is_some() || server.pid().is_none() {
+            // Only spawn the process here, and wait for it below. All servers thus start at once,
+            // as they do after a power failure.
+            let pid = server.spawn().await?;
+            world.registry().register_process(pid);
+            started_ids.push(server.id());
         }
     }
 
@@ -187,8 +198,8 @@ pub(crate) async fn restart_stopped(world: &World) -> anyhow::Result<String> {
         server.set_at_risk(false);
     }
 
-    Ok(match started.as_slice() {
-        [] => "all run".to_owned(),
-        started => format!("started: {started:?}"),
-    })
+    if started_ids.is_empty() {
+        return Ok("all run".to_owned());
+    }
+    Ok(format!("started: {started_ids:?}"))
 }

@@ -298,7 +298,8 @@ pub struct Audit {
     pub hash: String,
 }
 
-/// The fault kind under which a stop is recorded that the cluster's status has permitted.
+/// The fault kind that is recorded when a server is stopped because the cluster's status said that
+/// stopping it was safe.
 pub const SAFE_STOP: &str = "safe-stop";
 
 /// The injection or heal of a fault.

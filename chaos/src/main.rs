@@ -64,7 +64,7 @@ enum Command {
 struct RunArgs {
     /// Minimum duration of the fault phase: 90s, 10m, 1h. It lasts until each fault has been
     /// injected
-    #[arg(long, default_value = "120s", value_parser = duration)]
+    #[arg(long, default_value = "120s", value_parser = parse_duration)]
     duration: Duration,
     /// Inject each fault exactly once; the duration is only the time that the faults share
     #[arg(long)]
@@ -125,7 +125,7 @@ struct ControlsArgs {
     jobs: usize,
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (digits, unit) = text.split_at(end);
     let number: u64 = digits.parse().map_err(|_| "a number with s, m or h".to_owned())?;
@@ -144,7 +144,7 @@ fn print_line(line: &str) -> anyhow::Result<()> {
     writeln!(std::io::stdout(), "{line}").context("standard output")
 }
 
-fn list() -> anyhow::Result<()> {
+fn list_faults() -> anyhow::Result<()> {
     let isolation_lack = isolation_unsupported_reason();
     if let Some(lack) = &isolation_lack {
         print_line(&format!("Plain processes on loopback behind a proxy: {lack}"))?;
@@ -173,20 +173,22 @@ fn list() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn start(args: RunArgs) -> anyhow::Result<ExitCode> {
+fn start_run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let kinds = select_kinds(&args.faults).map_err(anyhow::Error::msg)?;
 
     let lack = isolation_unsupported_reason();
     let isolated = !args.plain && lack.is_none();
-    if let Some(lack) = lack.filter(|_| !args.plain) {
+    if !args.plain
+        && let Some(lack) = lack
+    {
         print_line(&format!("plain processes on loopback behind a proxy: {lack}"))?;
     }
 
     if !isolated {
-        let left_out =
-            kinds.iter().filter_map(|kind| Some((kind.name, plain_unsupported_reason(kind)?)));
-        for (name, lack) in left_out {
-            print_line(&format!("left out: {name}: {lack}"))?;
+        for kind in &kinds {
+            if let Some(lack) = plain_unsupported_reason(kind) {
+                print_line(&format!("left out: {}: {lack}", kind.name))?;
+            }
         }
     }
 
@@ -230,13 +232,14 @@ fn start(args: RunArgs) -> anyhow::Result<ExitCode> {
 fn run_on_fresh_clusters(overall: &Options, clusters: usize) -> anyhow::Result<ExitCode> {
     let clusters = clusters.min(overall.kinds.len());
     let interrupt = Interrupt::listen()?;
-    let mut failed = 0;
+    let mut failures = 0;
 
     for index in 0..clusters {
         let options = Options {
             kinds: overall.kinds.iter().copied().skip(index).step_by(clusters).collect(),
             named: true,
-            // Disclosures dominate the final pass. Together, the runs make as many as a single run.
+            // Disclosures take most of the time of the final pass. Divide them among the runs, so
+            // that all runs together make as many disclosures as a single run would.
             final_pass: FinalPass {
                 disclosures: overall.final_pass.disclosures.div_ceil(clusters),
             },
@@ -246,13 +249,16 @@ fn run_on_fresh_clusters(overall: &Options, clusters: usize) -> anyhow::Result<E
         let names: Vec<_> = options.kinds.iter().map(|kind| kind.name).collect();
         print_line(&format!("cluster {}: --faults {}", index + 1, names.join(",")))?;
 
-        // A run moves its thread into a network namespace, which it deletes at its end.
-        let ended = std::thread::spawn(|| run_and_check(options)).join();
-        match ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
-            Ok(code) => failed += usize::from(code != ExitCode::SUCCESS),
+        // Use a new thread for each run. A run moves its thread into a network namespace and
+        // deletes that namespace at its end, so the thread cannot be used again.
+        let run_result = std::thread::spawn(|| run_and_check(options))
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        match run_result {
+            Ok(code) => failures += usize::from(code != ExitCode::SUCCESS),
             Err(error) => {
                 tracing::error!("{error:#}");
-                failed += 1;
+                failures += 1;
             }
         }
 
@@ -262,19 +268,19 @@ fn run_on_fresh_clusters(overall: &Options, clusters: usize) -> anyhow::Result<E
     }
 
     let kinds = overall.kinds.len();
-    print_line(&format!("{kinds} kinds of fault on {clusters} clusters, {failed} failed"))?;
-    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    print_line(&format!("{kinds} kinds of fault on {clusters} clusters, {failures} failed"))?;
+    Ok(if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn run_and_check(options: Options) -> anyhow::Result<ExitCode> {
     print_line(&format!("run in {}", options.out.display()))?;
 
     let out = options.out.clone();
-    let ended = run(options);
+    let run_result = run(options);
     tracing::info!("checking the history");
     let verdict = check_and_report(&out);
 
-    if ended? == RunEnd::Interrupted {
+    if run_result? == RunEnd::Interrupted {
         return Ok(ExitCode::from(INTERRUPTED));
     }
     verdict
@@ -300,14 +306,14 @@ fn check_and_report(dir: &std::path::Path) -> anyhow::Result<ExitCode> {
 }
 
 fn print_outcome(outcome: &ControlOutcome) {
-    let after = format!("{} seeds, {} operations", outcome.seeds, outcome.seen.operations);
+    let effort = format!("{} seeds, {} operations", outcome.seeds, outcome.seen.operations);
     let checkers = outcome.seen.checkers.join(", ");
     let line = match &outcome.fault {
         None => {
-            format!("{:22} caught by {checkers} after {after}: {}", outcome.bug, outcome.harness)
+            format!("{:22} caught by {checkers} after {effort}: {}", outcome.bug, outcome.harness)
         }
         Some(fault) => {
-            format!("{:22} FAILED after {after}: {}: {fault}", outcome.bug, outcome.harness)
+            format!("{:22} FAILED after {effort}: {}: {fault}", outcome.bug, outcome.harness)
         }
     };
 
@@ -331,9 +337,13 @@ fn run_controls(args: ControlsArgs) -> anyhow::Result<ExitCode> {
     print_line("")?;
     outcomes.iter().for_each(print_outcome);
 
-    let failed = outcomes.iter().filter(|outcome| outcome.fault.is_some()).count();
-    print_line(&format!("{} injected bugs, {failed} failed: {}", outcomes.len(), path.display()))?;
-    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let failures = outcomes.iter().filter(|outcome| outcome.fault.is_some()).count();
+    print_line(&format!(
+        "{} injected bugs, {failures} failed: {}",
+        outcomes.len(),
+        path.display()
+    ))?;
+    Ok(if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -342,13 +352,17 @@ fn main() -> anyhow::Result<ExitCode> {
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
 
     match Cli::parse().command {
-        Command::Run(args) => start(args),
-        Command::List => list().map(|()| ExitCode::SUCCESS),
+        Command::Run(args) => start_run(args),
+        Command::List => {
+            list_faults()?;
+            Ok(ExitCode::SUCCESS)
+        }
         Command::Check { dir } => check_and_report(&dir),
         Command::Controls(args) => run_controls(args),
         Command::Simulate(args) => simulate(args),
         Command::DelayPackets { queue, base, jitter } => {
-            delay_packets(queue, base, jitter).map(|()| ExitCode::SUCCESS)
+            delay_packets(queue, base, jitter)?;
+            Ok(ExitCode::SUCCESS)
         }
     }
 }

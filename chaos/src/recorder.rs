@@ -61,10 +61,11 @@ impl Output {
         }
     }
 
-    /// Returns a duplicate descriptor if there is unsynced data, so that recording never waits for
-    /// the disk.
+    /// Returns a duplicate descriptor if there is unsynced data. The caller syncs the duplicate
+    /// without holding the lock, so that recording never waits for the disk.
     fn take_dirty(&mut self) -> Option<std::io::Result<File>> {
-        std::mem::take(&mut self.dirty).then(|| self.file.try_clone())
+        let was_dirty = std::mem::take(&mut self.dirty);
+        was_dirty.then(|| self.file.try_clone())
     }
 }
 
@@ -81,18 +82,23 @@ impl Recorder {
     /// # Errors
     /// Fails if the file already exists or cannot be created.
     pub fn create(path: &Path) -> anyhow::Result<Arc<Self>> {
-        let file = OpenOptions::new().append(true).create_new(true).open(path);
-        let file = file.with_context(|| format!("creating {}", path.display()))?;
+        let file = OpenOptions::new()
+            .append(true)
+            .create_new(true)
+            .open(path)
+            .with_context(|| format!("creating {}", path.display()))?;
         let output = Arc::new(Mutex::new(Output { file, dirty: false, failed: None }));
 
-        let (stop, stopped) = channel();
-        let synced = Arc::clone(&output);
-        let thread = std::thread::Builder::new().name("history".to_owned()).spawn(move || {
-            while stopped.recv_timeout(SYNC_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                sync(&synced);
-            }
-        });
-        let thread = thread.context("a thread for the history")?;
+        let (stop, stop_receiver) = channel();
+        let thread_output = Arc::clone(&output);
+        let thread = std::thread::Builder::new()
+            .name("history".to_owned())
+            .spawn(move || {
+                while stop_receiver.recv_timeout(SYNC_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    sync(&thread_output);
+                }
+            })
+            .context("a thread for the history")?;
 
         Ok(Arc::new(Self {
             began: Instant::now(),

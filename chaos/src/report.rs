@@ -30,11 +30,10 @@ pub fn page(verdict: &Verdict) -> String {
 }
 
 fn write_file(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let written = File::create(path).and_then(|mut file| {
-        file.write_all(bytes)?;
-        file.sync_all()
-    });
-    written.with_context(|| format!("writing {}", path.display()))
+    let describe_write = || format!("writing {}", path.display());
+    let mut file = File::create(path).with_context(describe_write)?;
+    file.write_all(bytes).with_context(describe_write)?;
+    file.sync_all().with_context(describe_write)
 }
 
 #[cfg(test)]

@@ -98,33 +98,40 @@ pub fn run(options: Options) -> anyhow::Result<RunEnd> {
         isolated: options.isolated,
         interrupt: interrupt.clone(),
     };
-    let created = World::create(plan).and_then(|world| {
+    let setup = World::create(plan).and_then(|world| {
         let identities = Identities::create(&world, &options, &interrupt)?;
         Ok((world, identities))
     });
-    let (world, identities) = match created {
-        Err(_) if interrupt.happened() => return Ok(RunEnd::Interrupted),
-        created => created?,
-    };
+    if setup.is_err() && interrupt.happened() {
+        return Ok(RunEnd::Interrupted);
+    }
+    let (world, identities) = setup?;
 
     let recorder = Recorder::create(&options.out.join(HISTORY_FILE))?;
     world.set_recorder(Arc::clone(&recorder));
     let run = Run { options, world, recorder, interrupt, next_fault: AtomicU64::new(1) };
-    run.begin()?;
+    run.record_begin()?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let driven = runtime.block_on(run.drive(identities));
+    let drive_result = runtime.block_on(run.drive(identities));
 
     tracing::info!("stopping the servers and scanning their files");
     runtime.block_on(run.stop_servers());
     // After an interruption, the user waits only for the cleanup, so skip the scan.
-    let search = !matches!(driven, Ok(RunEnd::Interrupted));
-    let searched = if search { run.search_files() } else { Ok(()) };
-    let ended = runtime.block_on(run.world.tear_down());
-    let searched = searched.and_then(|()| run.search_images(search));
+    let search = !matches!(drive_result, Ok(RunEnd::Interrupted));
+    let mut search_result = if search { run.search_files() } else { Ok(()) };
+    let tear_down_result = runtime.block_on(run.world.tear_down());
+    if search_result.is_ok() {
+        search_result = run.search_images(search);
+    }
 
-    // A history without its last line is never green.
-    let outcome = driven.and_then(|end| ended.and(searched).map(|()| end));
+    // Record the `End` event only if every step succeeded. A history without it counts as
+    // truncated, so the run cannot be judged green.
+    let outcome = drive_result.and_then(|end| {
+        tear_down_result?;
+        search_result?;
+        Ok(end)
+    });
     if matches!(outcome, Ok(RunEnd::Complete)) {
         run.recorder.record(&Event::End { at: run.recorder.now() });
     }
@@ -154,16 +161,10 @@ fn operator(world: &World, name: &str) -> anyhow::Result<Operator> {
 impl Identities {
     fn create(world: &World, options: &Options, interrupt: &Interrupt) -> anyhow::Result<Self> {
         let mut rng = StdRng::seed_from_u64(options.seed ^ 0x6361_7374);
-        let mut agent = || -> anyhow::Result<Agent> {
-            interrupt.check()?;
-            let device = uuid::Builder::from_random_bytes(rng.random()).into_uuid();
-            let files = world.credentials().issue_agent(device)?;
-            Ok(Agent { device, files })
-        };
-
-        let agents = (0..options.devices).map(|_| agent()).collect::<anyhow::Result<_>>()?;
-        let life_cycle_agents = [agent()?, agent()?];
-        let unlock_agents = [agent()?, agent()?, agent()?];
+        let mut next_agent = || issue_agent(world, interrupt, &mut rng);
+        let agents = (0..options.devices).map(|_| next_agent()).collect::<anyhow::Result<_>>()?;
+        let life_cycle_agents = [next_agent()?, next_agent()?];
+        let unlock_agents = [next_agent()?, next_agent()?, next_agent()?];
 
         world.credentials().issue_operator(SECOND_ADMINISTRATOR)?;
         let mut help_desk = Vec::new();
@@ -178,20 +179,30 @@ impl Identities {
     }
 }
 
+/// Issues the credentials of an agent with a random device ID.
+fn issue_agent(world: &World, interrupt: &Interrupt, rng: &mut StdRng) -> anyhow::Result<Agent> {
+    interrupt.check()?;
+    let device = uuid::Builder::from_random_bytes(rng.random()).into_uuid();
+    let files = world.credentials().issue_agent(device)?;
+    Ok(Agent { device, files })
+}
+
+#[allow(clippy::disallowed_methods, reason = "the history records the run's wall-clock time")]
 fn unix_ms() -> u64 {
-    #[allow(clippy::disallowed_methods, reason = "the history records the run's wall-clock time")]
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    now.ok().and_then(|since| u64::try_from(since.as_millis()).ok()).unwrap_or(0)
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+
+    // The conversion cannot fail, because 64 bits of milliseconds cover millions of years.
+    u64::try_from(since_epoch.as_millis()).unwrap_or(0)
 }
 
 impl Run {
-    fn begin(&self) -> anyhow::Result<()> {
+    fn record_begin(&self) -> anyhow::Result<()> {
         let options = &self.options;
         let version = call_blocking(&options.program.display().to_string(), &["--version"], "")?;
         let left_out = options
             .kinds
             .iter()
-            .filter_map(|kind| Some((kind.name.to_owned(), self.left_out(kind)?)))
+            .filter_map(|kind| Some((kind.name.to_owned(), self.skip_reason(kind)?)))
             .collect();
 
         self.recorder.record(&Event::Begin(Begin {
@@ -203,7 +214,7 @@ impl Run {
             faults: options
                 .kinds
                 .iter()
-                .filter(|kind| options.named || self.left_out(kind).is_none())
+                .filter(|kind| options.named || self.skip_reason(kind).is_none())
                 .map(|kind| kind.name.to_owned())
                 .collect(),
             left_out,
@@ -213,7 +224,7 @@ impl Run {
     }
 
     /// Returns the reason why a fault kind is skipped, if it is.
-    fn left_out(&self, kind: &Kind) -> Option<String> {
+    fn skip_reason(&self, kind: &Kind) -> Option<String> {
         if self.options.isolated {
             unsupported_reason(kind)
         } else {
@@ -221,7 +232,7 @@ impl Run {
         }
     }
 
-    fn phase(&self, name: &str) {
+    fn enter_phase(&self, name: &str) {
         tracing::info!("phase {name}");
         self.recorder.record(&Event::Phase { at: self.recorder.now(), name: name.to_owned() });
     }
@@ -230,7 +241,7 @@ impl Run {
         self.next_fault.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn record(
+    fn record_fault_step(
         &self,
         at: u64,
         number: u64,
@@ -254,19 +265,19 @@ impl Run {
     async fn drive(&self, identities: Identities) -> anyhow::Result<RunEnd> {
         let (stop, stopped) = watch::channel(false);
         let work = async {
-            let worked = self.work(identities, stopped).await;
-            worked.map(|()| RunEnd::Complete)
+            self.work(identities, stopped).await?;
+            anyhow::Ok(RunEnd::Complete)
         };
         tokio::pin!(work);
 
         tokio::select! {
-            worked = &mut work => worked,
-            () = self.interrupt.times(1) => {
+            outcome = &mut work => outcome,
+            () = self.interrupt.wait_for_signals(1) => {
                 tracing::warn!("interrupted; checking for lost keys, unless interrupted again");
                 stop.send_replace(true);
                 tokio::select! {
-                    worked = &mut work => worked.map(|_| RunEnd::Interrupted),
-                    () = self.interrupt.times(2) => Ok(RunEnd::Interrupted),
+                    outcome = &mut work => outcome.map(|_| RunEnd::Interrupted),
+                    () = self.interrupt.wait_for_signals(2) => Ok(RunEnd::Interrupted),
                 }
             }
         }
@@ -293,42 +304,47 @@ impl Run {
         let warm_up =
             (options.duration / 10).clamp(Duration::from_secs(3), Duration::from_secs(10));
 
-        self.phase("warm-up");
-        let mut workload = self.workload(identities, warm_up).await?;
+        self.enter_phase("warm-up");
+        let mut workload = self.start_workload(identities, warm_up).await?;
         pause(warm_up, &stop).await;
 
-        // Nothing may return before the final pass: a lost key matters most in a run that failed.
-        let exercised = self.exercise(&workload, &stop).await;
-        let stopped = workload.stop().await;
-        if let Err(error) = &exercised {
-            self.world.finding("converge", true, format!("{error:#}"));
+        // Do not return early on an error. The final pass must always run, because a failed run is
+        // where a lost key matters most.
+        let exercise_result = self.exercise(&workload, &stop).await;
+        let stop_result = workload.stop().await;
+        if let Err(error) = &exercise_result {
+            self.world.record_anomaly("converge", format!("{error:#}"));
             if let Err(error) = self.repair().await {
-                self.world.finding("converge", true, format!("the repair failed: {error:#}"));
+                self.world.record_anomaly("converge", format!("the repair failed: {error:#}"));
             }
         }
 
         tracing::info!("reading all keys and the audit log");
-        let read = workload.final_pass(&self.endpoints(), options.final_pass).await;
-        stopped.and(read)
+        let read_result = workload.final_pass(&self.endpoints(), options.final_pass).await;
+        stop_result.and(read_result)
     }
 
     /// Injects the faults, and then verifies that the cluster tolerates the stop of a server.
     async fn exercise(&self, load: &Workload, stop: &watch::Receiver<bool>) -> anyhow::Result<()> {
-        self.phase("faults");
-        self.faults(load, stop).await?;
+        self.enter_phase("faults");
+        self.run_faults(load, stop).await?;
 
-        self.phase("heal");
-        // A status that never permits a stop must not pass.
-        match self.wait_safe_to_stop(RECOVERY_TIMEOUT).await {
-            _ if *stop.borrow() => {}
-            Ok(()) => {
-                let mut rng = StdRng::seed_from_u64(self.options.seed ^ 0x7374_6f70);
-                self.stop_one(load, &[], "after all faults", &mut rng).await;
-                let served = load.escrow_and_disclose(RECOVERY_TIMEOUT, &mut rng).await;
-                served.context("after all faults")?;
-            }
-            Err(error) => {
-                self.world.finding(SAFE_STOP, true, format!("after all faults: {error:#}"))
+        self.enter_phase("heal");
+        // Wait until the status permits stopping a server. If it never does, record a finding: a
+        // status that always forbids a stop would otherwise pass unnoticed.
+        let permission = self.wait_safe_to_stop(RECOVERY_TIMEOUT).await;
+        if !*stop.borrow() {
+            match permission {
+                Ok(()) => {
+                    let mut rng = StdRng::seed_from_u64(self.options.seed ^ 0x7374_6f70);
+                    self.stop_one(load, &[], "after all faults", &mut rng).await;
+                    load.escrow_and_disclose(RECOVERY_TIMEOUT, &mut rng)
+                        .await
+                        .context("after all faults")?;
+                }
+                Err(error) => {
+                    self.world.record_anomaly(SAFE_STOP, format!("after all faults: {error:#}"));
+                }
             }
         }
 
@@ -338,18 +354,21 @@ impl Run {
 
     /// Makes every server readable after a failure, which may have left a replacement unfinished.
     async fn repair(&self) -> anyhow::Result<()> {
-        self.phase("repair");
+        self.enter_phase("repair");
         restart_stopped(&self.world).await?;
         self.world.repair_membership().await?;
         self.world.wait_healthy().await
     }
 
     fn endpoints(&self) -> Vec<(u64, String)> {
-        let servers = self.world.servers().iter();
-        servers.map(|server| (server.id(), server.addresses.client.clone())).collect()
+        self.world
+            .servers()
+            .iter()
+            .map(|server| (server.id(), server.addresses.client.clone()))
+            .collect()
     }
 
-    async fn workload(
+    async fn start_workload(
         &self,
         identities: Identities,
         warm_up: Duration,
@@ -392,7 +411,9 @@ pub fn create_out_dir() -> anyhow::Result<PathBuf> {
 
 /// Returns the given `holdfast` binary, or finds the one next to this program.
 pub fn program(given: Option<&Path>) -> anyhow::Result<PathBuf> {
-    let path = given.map(Path::to_owned).or_else(crate::env::find_server_binary);
-    let path = path.context("no program holdfast beside this one; name it with --server")?;
+    let path = given
+        .map(Path::to_owned)
+        .or_else(crate::env::find_server_binary)
+        .context("no program holdfast beside this one; name it with --server")?;
     path.canonicalize().with_context(|| path.display().to_string())
 }

@@ -37,7 +37,8 @@ pub(crate) fn start(world: &Arc<World>, recorder: &Arc<Recorder>) -> anyhow::Res
             loop {
                 tick.tick().await;
                 if let Some(server) = world.servers().get(index) {
-                    recorder.record(&Event::Sample(sample(server, &client, &recorder).await));
+                    let sample = take_sample(server, &client, &recorder).await;
+                    recorder.record(&Event::Sample(sample));
                 }
             }
         });
@@ -57,13 +58,13 @@ pub(crate) fn start(world: &Arc<World>, recorder: &Arc<Recorder>) -> anyhow::Res
     Ok(Sampler(tasks))
 }
 
-async fn sample(server: &Server, client: &Client, recorder: &Recorder) -> Sample {
+async fn take_sample(server: &Server, client: &Client, recorder: &Recorder) -> Sample {
     let node = server.id();
     let usage = server.usage();
-    let status = client.status(false).await.ok();
-    let node_status = status.as_ref().and_then(crate::env::own_status);
-    // A server that was replaced in the meantime has a different node ID.
-    let node_status = node_status.filter(|node_status| {
+    let status = client.status().await.ok();
+    // Discard the status if the server was replaced during the call, because it then belongs to
+    // another node ID.
+    let node_status = status.as_ref().and_then(crate::env::own_status).filter(|node_status| {
         node_status.node.as_ref().is_some_and(|member| member.node_id == node)
     });
 
@@ -88,6 +89,8 @@ async fn sample(server: &Server, client: &Client, recorder: &Recorder) -> Sample
 /// Records an anomaly if a server exited while no fault was acting on it, and restarts the server.
 async fn check_unexpected_exit(server: &Server, world: &World, recorder: &Recorder) {
     let Ok(Some(status)) = server.ended().await else { return };
+
+    // Check again: a fault may have marked the server after the caller's check.
     if server.at_risk() {
         return;
     }

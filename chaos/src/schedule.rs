@@ -34,8 +34,9 @@ impl Schedule {
     /// Creates the schedule for a seed. `millis` is the length of the fault phase: with many kinds
     /// and little time, each fault is shorter.
     pub fn new(kinds: Vec<&'static Kind>, seed: u64, millis: u64) -> Self {
-        let count = u64::try_from(kinds.len().max(1)).unwrap_or(1);
-        // The rest of each fault's share is for injection, healing and recovery.
+        let count = kinds.len().max(1) as u64;
+        // Each kind gets an equal share of the time. Hold the fault for at most a third of that
+        // share, which leaves the rest for injection, healing and recovery.
         let max_hold = (millis / count / 3).max(300);
         let rng = StdRng::seed_from_u64(seed ^ 0x6368_616f_735f_6e65);
         Self { kinds, rng, round: VecDeque::new(), max_hold }
@@ -53,9 +54,9 @@ impl Iterator for Schedule {
         }
 
         let kind = self.round.pop_front()?;
-        let least = kind.hold.min_ms;
-        let drawn = self.rng.random_range(least..=kind.hold.max_ms.max(least));
-        let hold = drawn.min(self.max_hold.max(least));
+        let min_hold = kind.hold.min_ms;
+        let random_hold = self.rng.random_range(min_hold..=kind.hold.max_ms.max(min_hold));
+        let hold = random_hold.min(self.max_hold.max(min_hold));
         let rest = self.rng.random_range(500..1500).min(self.max_hold.max(500));
         Some(ScheduledFault { kind, hold, rest, seed: self.rng.random() })
     }

@@ -21,7 +21,8 @@ use crate::env::Interrupt;
 pub(crate) const SEED_TIMEOUT: Duration = Duration::from_secs(900);
 /// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// From this number of seeds, every counted event must have occurred in at least one seed.
+/// If at least this many seeds are run, every counted event must have occurred in at least one of
+/// them.
 const MIN_SEEDS_FOR_COVERAGE: u64 = 200;
 /// Arguments that run the single-seed test.
 const TEST_ARGS: [&str; 4] = ["--exact", "seeds::one_seed", "--nocapture", "--test-threads=1"];
@@ -33,7 +34,7 @@ const INTERRUPTED: u8 = 130;
 #[derive(Debug, clap::Args)]
 pub struct SimulateArgs {
     /// Seeds to run: a range A..B (excluding B), or a single seed
-    #[arg(long, value_parser = seeds)]
+    #[arg(long, value_parser = parse_seeds)]
     seeds: Range<u64>,
     /// Number of seeds to run in parallel
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
@@ -47,11 +48,12 @@ pub struct SimulateArgs {
 }
 
 /// Parses `A..B` or a single number.
-fn seeds(text: &str) -> Result<Range<u64>, String> {
-    let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is not a number"));
+fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
+    let parse_number =
+        |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is not a number"));
     let range = match text.split_once("..") {
-        Some((from, to)) => number(from)?..number(to)?,
-        None => number(text)?..number(text)?.saturating_add(1),
+        Some((from, to)) => parse_number(from)?..parse_number(to)?,
+        None => parse_number(text)?..parse_number(text)?.saturating_add(1),
     };
 
     if range.is_empty() { Err(format!("{text:?} has no seeds")) } else { Ok(range) }
@@ -74,7 +76,7 @@ struct Outcome {
 
 impl Outcome {
     /// Parses the test's output. `passed` is whether the test exited successfully.
-    fn read(seed: u64, passed: bool, stdout: &str, stderr: &str) -> Self {
+    fn parse(seed: u64, passed: bool, stdout: &str, stderr: &str) -> Self {
         let line = stdout.lines().find_map(|line| line.split_once("SIMULATED "));
         let (fields, verdict) =
             line.and_then(|(_, line)| line.split_once("; ")).unwrap_or_default();
@@ -89,12 +91,12 @@ impl Outcome {
         };
 
         for (name, value) in fields.split_whitespace().filter_map(|word| word.split_once('=')) {
-            let seconds = || value.trim_end_matches('s').parse().unwrap_or_default();
+            let parse_seconds = || value.trim_end_matches('s').parse().unwrap_or_default();
             match name {
                 "seed" | "speed" | "wall" => {}
                 "hash" => value.clone_into(&mut outcome.hash),
-                "simulated" => outcome.simulated_seconds = seconds(),
-                "processor" => outcome.processor_seconds = seconds(),
+                "simulated" => outcome.simulated_seconds = parse_seconds(),
+                "processor" => outcome.processor_seconds = parse_seconds(),
                 _ => {
                     let times = value.parse().unwrap_or_default();
                     outcome.seen.insert(name.to_owned(), times);
@@ -126,7 +128,9 @@ struct Totals {
 impl Totals {
     fn add(&mut self, outcome: &Outcome) {
         self.seeds += 1;
-        self.failed.extend(outcome.failed.is_some().then_some(outcome.seed));
+        if outcome.failed.is_some() {
+            self.failed.push(outcome.seed);
+        }
         self.simulated_seconds += outcome.simulated_seconds;
         self.processor_seconds += outcome.processor_seconds;
         for (name, times) in &outcome.seen {
@@ -136,9 +140,11 @@ impl Totals {
 
     /// Returns the events that occurred in no seed, provided that enough seeds were run.
     fn uncovered_events(&self) -> Vec<&str> {
-        let has_enough_seeds = self.seeds >= MIN_SEEDS_FOR_COVERAGE;
-        let uncovered = self.seen.iter().filter(|(_, times)| has_enough_seeds && **times == 0);
-        uncovered.map(|(name, _)| name.as_str()).collect()
+        if self.seeds < MIN_SEEDS_FOR_COVERAGE {
+            return Vec::new();
+        }
+
+        self.seen.iter().filter(|(_, times)| **times == 0).map(|(name, _)| name.as_str()).collect()
     }
 
     /// Returns the simulated seconds per CPU second.
@@ -150,7 +156,7 @@ impl Totals {
 /// Builds the test binary and returns its path.
 async fn build() -> anyhow::Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let built = Command::new(cargo)
+    let output = Command::new(cargo)
         .args(["test", "--release", "--package", "holdfast", "--test", "simulation", "--no-run"])
         .arg("--message-format=json-render-diagnostics")
         // Tokio's `output` would also capture stderr, and hide the compiler's messages.
@@ -159,19 +165,24 @@ async fn build() -> anyhow::Result<PathBuf> {
         .context("running cargo; name a built test with --binary")?
         .wait_with_output()
         .await?;
-    if !built.status.success() {
-        bail!("cargo could not build the simulation: {}", built.status);
+    if !output.status.success() {
+        bail!("cargo could not build the simulation: {}", output.status);
     }
 
-    let text = String::from_utf8_lossy(&built.stdout);
-    text.lines().find_map(executable).context("cargo did not report the path of the test binary")
+    String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .find_map(executable)
+        .context("cargo did not report the path of the test binary")
 }
 
 /// Returns the executable in a cargo JSON message if it is the simulation.
 fn executable(line: &str) -> Option<PathBuf> {
     let message: serde_json::Value = serde_json::from_str(line).ok()?;
-    let is_simulation = message.pointer("/target/name")?.as_str()? == "simulation";
-    message.get("executable")?.as_str().filter(|_| is_simulation).map(PathBuf::from)
+    if message.pointer("/target/name")?.as_str()? != "simulation" {
+        return None;
+    }
+
+    message.get("executable")?.as_str().map(PathBuf::from)
 }
 
 /// Runs one seed. The process is killed if the future is dropped.
@@ -192,12 +203,15 @@ async fn run_seed(binary: PathBuf, seed: u64) -> anyhow::Result<Outcome> {
     let outcome = match tokio::time::timeout(SEED_TIMEOUT, child.wait_with_output()).await {
         Ok(output) => {
             let output = output.context("waiting for a seed")?;
-            let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            let stdout = text(&output.stdout);
-            let stderr = text(&output.stderr);
-            Outcome::read(seed, output.status.success(), &stdout, &stderr)
+            let decode_lossy = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+            let stdout = decode_lossy(&output.stdout);
+            let stderr = decode_lossy(&output.stderr);
+            Outcome::parse(seed, output.status.success(), &stdout, &stderr)
         }
-        Err(_) => Outcome::read(seed, false, "", &format!("timed out after {SEED_TIMEOUT:?}")),
+        Err(_) => {
+            let passed = false;
+            Outcome::parse(seed, passed, "", &format!("timed out after {SEED_TIMEOUT:?}"))
+        }
     };
     Ok(outcome)
 }
@@ -219,15 +233,15 @@ impl Run {
         writeln!(std::io::stdout(), "{line}").context("standard output")
     }
 
-    fn record(&mut self, line: &impl Serialize) -> anyhow::Result<()> {
+    fn write_json_line(&mut self, line: &impl Serialize) -> anyhow::Result<()> {
         let Some(out) = &mut self.out else { return Ok(()) };
         let line = serde_json::to_string(line)?;
         writeln!(out, "{line}").context("the file of --out")
     }
 
-    fn take(&mut self, outcome: &Outcome) -> anyhow::Result<()> {
+    fn report_outcome(&mut self, outcome: &Outcome) -> anyhow::Result<()> {
         self.totals.add(outcome);
-        self.record(outcome)?;
+        self.write_json_line(outcome)?;
 
         let Some(reason) = &outcome.failed else { return Ok(()) };
         let seed = outcome.seed;
@@ -238,13 +252,13 @@ impl Run {
         ))
     }
 
-    fn progress(&self) -> anyhow::Result<()> {
+    fn print_progress(&self) -> anyhow::Result<()> {
         let total = self.seeds.end - self.seeds.start;
         let done = self.totals.seeds;
         let failed = self.totals.failed.len();
-        let took = self.began.elapsed().as_secs_f64();
+        let elapsed_seconds = self.began.elapsed().as_secs_f64();
         #[allow(clippy::cast_precision_loss, reason = "the estimate is only displayed")]
-        let left = took / (done.max(1) as f64) * ((total - done) as f64);
+        let left = elapsed_seconds / (done.max(1) as f64) * ((total - done) as f64);
         let simulated = self.totals.simulated_seconds;
 
         Self::print_line(&format!(
@@ -253,9 +267,12 @@ impl Run {
         ))
     }
 
-    async fn all(&mut self, jobs: usize) -> anyhow::Result<()> {
+    async fn run_all(&mut self, jobs: usize) -> anyhow::Result<()> {
         let mut todo = self.seeds.clone();
         let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
+
+        // The first tick completes immediately. Consume it, so that the first report comes after
+        // one interval.
         progress.tick().await;
 
         loop {
@@ -267,10 +284,10 @@ impl Run {
 
             tokio::select! {
                 outcome = self.running.join_next() => match outcome {
-                    Some(outcome) => self.take(&outcome.context("a seed")??)?,
+                    Some(outcome) => self.report_outcome(&outcome.context("a seed")??)?,
                     None => return Ok(()),
                 },
-                _ = progress.tick() => self.progress()?,
+                _ = progress.tick() => self.print_progress()?,
             }
         }
     }
@@ -278,12 +295,12 @@ impl Run {
     /// Prints the summary. Returns true if the run passed.
     fn print_summary(&mut self) -> anyhow::Result<bool> {
         let totals = std::mem::take(&mut self.totals);
-        self.record(&totals)?;
+        self.write_json_line(&totals)?;
 
-        let count = |name: &str| totals.seen.get(name).copied().unwrap_or(0);
-        let seen: Vec<_> =
+        let times_seen = |name: &str| totals.seen.get(name).copied().unwrap_or(0);
+        let event_counts: Vec<_> =
             totals.seen.iter().map(|(name, times)| format!("{name} {times}")).collect();
-        Self::print_line(&format!("seen: {}", seen.join(", ")))?;
+        Self::print_line(&format!("seen: {}", event_counts.join(", ")))?;
         Self::print_line(&format!(
             "{} seeds, {:.0} s simulated in {:.0} s ({:.1} per CPU second), \
              {} operations acknowledged, {} changes of the leader, {} power cuts",
@@ -291,9 +308,9 @@ impl Run {
             totals.simulated_seconds,
             self.began.elapsed().as_secs_f64(),
             totals.speed(),
-            count("escrows") + count("disclosures"),
-            count("leader_changes"),
-            count("power_cuts"),
+            times_seen("escrows") + times_seen("disclosures"),
+            times_seen("leader_changes"),
+            times_seen("power_cuts"),
         ))?;
 
         let uncovered = totals.uncovered_events();
@@ -310,7 +327,7 @@ impl Run {
     }
 }
 
-fn repeat(binary: Option<&Path>) -> String {
+fn repro_command(binary: Option<&Path>) -> String {
     let test = "--exact seeds::one_seed --nocapture";
     match binary {
         Some(path) => format!("{} {test}", path.display()),
@@ -320,10 +337,7 @@ fn repeat(binary: Option<&Path>) -> String {
 
 /// Runs the seeds. The exit code is 1 if one failed, and 130 if the run was interrupted.
 pub fn simulate(args: SimulateArgs) -> anyhow::Result<ExitCode> {
-    let create = |path: &Path| {
-        File::create_new(path).with_context(|| format!("creating {}", path.display()))
-    };
-    let out = args.out.as_deref().map(create).transpose()?;
+    let out = args.out.as_deref().map(create_out_file).transpose()?;
 
     let interrupt = Interrupt::listen()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -337,34 +351,38 @@ pub fn simulate(args: SimulateArgs) -> anyhow::Result<ExitCode> {
         let mut run = Run {
             seeds: args.seeds,
             binary,
-            repro_command: repeat(args.binary.as_deref()),
+            repro_command: repro_command(args.binary.as_deref()),
             out,
             running: JoinSet::new(),
             totals: Totals::default(),
             began: Instant::now(),
         };
 
-        let ran = tokio::select! {
-            ran = run.all(args.jobs.into()) => Some(ran),
-            () = interrupt.times(1) => None,
+        let completion = tokio::select! {
+            result = run.run_all(args.jobs.into()) => Some(result),
+            () = interrupt.wait_for_signals(1) => None,
         };
 
         // Kill the seeds that are still running, each by its PID.
         run.running.shutdown().await;
-        if let Some(Err(error)) = ran {
+        let was_interrupted = completion.is_none();
+        if let Some(Err(error)) = completion {
             return Err(error);
         }
 
-        let passed = run.print_summary()?;
-        Ok(match ran {
-            None => {
-                Run::print_line("interrupted")?;
-                ExitCode::from(INTERRUPTED)
-            }
-            Some(_) if passed => ExitCode::SUCCESS,
-            Some(_) => ExitCode::FAILURE,
-        })
+        let has_passed = run.print_summary()?;
+        if was_interrupted {
+            Run::print_line("interrupted")?;
+            return Ok(ExitCode::from(INTERRUPTED));
+        }
+
+        Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     })
+}
+
+/// Creates the file of `--out`, which must not exist yet.
+fn create_out_file(path: &Path) -> anyhow::Result<File> {
+    File::create_new(path).with_context(|| format!("creating {}", path.display()))
 }
 
 #[cfg(test)]
@@ -376,18 +394,18 @@ mod tests {
 
     #[test]
     fn seed_result_depends_on_output_and_exit_status() {
-        let passed = Outcome::read(7, true, &format!("{LINE}all is well\n"), "");
+        let passed = Outcome::parse(7, true, &format!("{LINE}all is well\n"), "");
         assert_eq!((passed.failed.clone(), passed.hash.as_str()), (None, "00ff"));
         assert!((passed.simulated_seconds - 10.5).abs() < 1e-9, "{passed:?}");
         assert_eq!(passed.seen, BTreeMap::from([("escrows".into(), 3), ("kills".into(), 0)]));
 
-        let bad = Outcome::read(7, false, &format!("{LINE}n1 lost the escrow at 9\n"), "");
+        let bad = Outcome::parse(7, false, &format!("{LINE}n1 lost the escrow at 9\n"), "");
         assert_eq!(bad.failed.as_deref(), Some("n1 lost the escrow at 9"));
 
-        let silent = Outcome::read(7, true, "", "");
+        let silent = Outcome::parse(7, true, "", "");
         assert_eq!(silent.failed.as_deref(), Some("no result: it printed nothing"));
 
-        let died = Outcome::read(7, false, "", "thread panicked\nat once\n");
+        let died = Outcome::parse(7, false, "", "thread panicked\nat once\n");
         assert_eq!(died.failed.as_deref(), Some("no result: at once"));
     }
 
@@ -396,7 +414,7 @@ mod tests {
         let mut totals = Totals::default();
         for seed in 0..MIN_SEEDS_FOR_COVERAGE {
             assert_eq!(totals.uncovered_events(), [""; 0]);
-            totals.add(&Outcome::read(seed, true, &format!("{LINE}all is well"), ""));
+            totals.add(&Outcome::parse(seed, true, &format!("{LINE}all is well"), ""));
         }
 
         assert_eq!(totals.uncovered_events(), ["kills"]);
@@ -405,9 +423,13 @@ mod tests {
 
     #[test]
     fn seeds_are_a_range_or_a_single_number() {
-        assert_eq!(seeds("3..5"), Ok(3..5));
-        assert_eq!(seeds("3"), Ok(3..4));
-        assert!(seeds("5..5").is_err() && seeds("x").is_err() && seeds("1..").is_err());
+        assert_eq!(parse_seeds("3..5"), Ok(3..5));
+        assert_eq!(parse_seeds("3"), Ok(3..4));
+        assert!(
+            parse_seeds("5..5").is_err()
+                && parse_seeds("x").is_err()
+                && parse_seeds("1..").is_err()
+        );
     }
 
     #[test]

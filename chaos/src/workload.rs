@@ -56,13 +56,14 @@ pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
     anyhow::ensure!(!options.endpoints.is_empty(), "a workload needs a server");
 
     let endpoints = Endpoints::new(options.endpoints.clone());
-    let mut connection =
-        ClientConnection::new(options.ca.clone(), options.administrator.files.clone(), None, 0);
-    let admin = connection.setup_client(&endpoints)?;
+    let files = options.administrator.files.clone();
+    let admin =
+        ClientConnection::new(options.ca.clone(), files, None, 0).setup_client(&endpoints)?;
 
-    let machines = network_unlock::set_up(&admin, &options, &endpoints).await;
-    let machines = machines.context("setting up network unlock")?;
-    grant(&admin, &options).await?;
+    let machines = network_unlock::set_up(&admin, &options, &endpoints)
+        .await
+        .context("setting up network unlock")?;
+    grant_roles(&admin, &options).await?;
 
     let files = options.second_administrator.files.clone();
     let second =
@@ -70,9 +71,11 @@ pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
     enter_two_person_mode(&admin, &second).await.context("switching to two-person mode")?;
 
     let agent = options.agents.first().context("a workload needs an agent")?;
-    let mut connection = ClientConnection::new(options.ca.clone(), agent.files.clone(), None, 0);
-    let escrow_key =
-        connection.setup_client(&endpoints)?.escrow_key().await.context("the escrow key")?;
+    let escrow_key = ClientConnection::new(options.ca.clone(), agent.files.clone(), None, 0)
+        .setup_client(&endpoints)?
+        .escrow_key()
+        .await
+        .context("the escrow key")?;
 
     let devices = options.agents.iter().chain(&options.life_cycle_agents).map(|agent| agent.device);
     let shared = Arc::new(Shared {
@@ -88,7 +91,7 @@ pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
 
     let mut tasks = JoinSet::new();
     for index in 0..usize::try_from(shared.options.clients.max(3))? {
-        tasks.spawn(client(Arc::clone(&shared), index));
+        tasks.spawn(run_client(Arc::clone(&shared), index));
     }
     tasks.spawn(life_cycle::run(Arc::clone(&shared)));
     tasks.spawn(network_unlock::run(Arc::clone(&shared), machines));
@@ -96,31 +99,35 @@ pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
     Ok(Workload { shared, tasks })
 }
 
-/// Switches the mode, so that proposals and their approvals are exposed to the faults.
+/// Switches the cluster to two-person mode, so that proposals and their approvals are exposed to
+/// the faults.
 async fn enter_two_person_mode(admin: &Client, second: &Client) -> anyhow::Result<()> {
     match admin.set_mode(holdfast_core::domain::Mode::TwoPerson).await {
         Err(error) if error.is_pending() => {
             let proposal = second.pending_changes().await?.pop().context("no proposal")?;
             second.approve_change(proposal.change_id).await?;
         }
-        unchanged => unchanged?,
+        result => result?,
     }
     Ok(())
 }
 
-async fn grant(admin: &Client, options: &WorkloadOptions) -> anyhow::Result<()> {
+async fn grant_roles(admin: &Client, options: &WorkloadOptions) -> anyhow::Result<()> {
     for operator in &options.help_desk {
         let name = &operator.name;
         admin.grant(name, Role::HelpDesk).await.with_context(|| format!("granting {name}"))?;
     }
 
-    // Together, the operators disclose more keys than a new cluster's policy allows.
+    // Raise the cluster's hourly disclosure limit to the maximum, because the operators together
+    // disclose more keys than the default policy allows.
     let status = admin.disclosure_status().await.context("reading the disclosure policy")?;
     let mut parts = DisclosurePolicy::default().parts();
     parts.cluster_hour = limits::MAX_CLUSTER_PER_HOUR;
     let policy = DisclosurePolicy::new(parts)?;
-    let set = admin.set_disclosure_policy(status.revision, &policy).await;
-    set.context("setting the disclosure policy")?;
+    admin
+        .set_disclosure_policy(status.revision, &policy)
+        .await
+        .context("setting the disclosure policy")?;
 
     let name = &options.second_administrator.name;
     admin.grant(name, Role::Administrator).await.with_context(|| format!("granting {name}"))?;
@@ -143,8 +150,8 @@ impl Workload {
         self.shared.stop.store(true, Ordering::Relaxed);
 
         let mut outcome = Ok(());
-        while let Some(ended) = self.tasks.join_next().await {
-            outcome = outcome.and(ended);
+        while let Some(client_result) = self.tasks.join_next().await {
+            outcome = outcome.and(client_result);
         }
         outcome.context("a client of the workload")
     }
@@ -157,15 +164,17 @@ enum ClientRole {
     Auditor(Box<auditor::AuditorClient>),
 }
 
-async fn client(shared: Arc<Shared>, index: usize) {
+async fn run_client(shared: Arc<Shared>, index: usize) {
     let seed = shared.options.seed;
-    let mut rng = StdRng::seed_from_u64(
-        seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(u64::try_from(index).unwrap_or(0)),
-    );
+    let mut rng =
+        StdRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(index as u64));
     let id = shared.new_client();
 
     // Every second client is pinned to one server.
     let bound = index.is_multiple_of(2).then_some(index / 2);
+
+    // A third of the clients are help desks, client 2 is the only auditor, and the others are
+    // agents.
     let mut role = match index % 6 {
         1 | 4 => ClientRole::HelpDesk(Box::new(help_desk::HelpDeskClient::new(
             &shared, id, index, bound,
@@ -193,7 +202,8 @@ async fn client(shared: Arc<Shared>, index: usize) {
         let backoff = if is_known { 0.0 } else { rng.random_range(0.05..0.25) };
         let earliest = Instant::now() + Duration::from_secs_f64(backoff);
         next = earliest.max(next + Duration::from_secs_f64(pause * jitter));
-        // A delayed client does not catch up in a burst.
+        // Never schedule an operation in the past, so that a delayed client does not catch up in a
+        // burst.
         next = next.max(Instant::now());
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::chain::longest;
-use super::index::{History, Record};
+use super::index::{History, KeyVersion, Record};
 use super::verdict::CheckResult;
 use crate::history::{Audit, Call, Micros, OpId, Reply};
 
@@ -12,10 +12,12 @@ struct ExpectedRecord {
     sequence: u64,
     action: &'static str,
     request: String,
-    /// Key ID and version; `None` for a search.
-    key: Option<(String, u32)>,
+    /// `None` for a search.
+    key: Option<KeyVersion>,
     /// The outcomes that the record may have.
     outcomes: &'static [&'static str],
+    /// Time of the response.
+    answered_at: Micros,
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
@@ -32,11 +34,11 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         chain.records.iter().map(|record| (record.sequence, *record)).collect();
     let read_at = history.calls.iter().find(|call| call.op == chain.op).map_or(0, |call| call.at);
 
-    let mut used: BTreeMap<u64, OpId> = BTreeMap::new();
+    let mut record_users: BTreeMap<u64, OpId> = BTreeMap::new();
     let mut late = 0_u64;
     for call in &history.calls {
-        let Some((expected, at)) = expected_record(call) else { continue };
-        if at >= read_at {
+        let Some(expected) = expected_record(call) else { continue };
+        if expected.answered_at >= read_at {
             // An operation that completed while the audit log was being read may be missing from
             // the listing.
             late = late.saturating_add(1);
@@ -44,14 +46,19 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         }
 
         result.count();
-        if let Some(problem) =
-            describe_mismatch(&expected, records.get(&expected.sequence).copied())
-        {
+        let record = records.get(&expected.sequence).copied();
+        if let Some(problem) = describe_mismatch(&expected, record) {
             result.violate([call.op], problem);
         }
 
+        // A retried escrow returns the receipt of the first attempt, so several escrow responses
+        // may name the same record. The `once` checker compares different escrow requests.
         let needs_own_record = !matches!(call.call, Call::Escrow { .. });
-        let other = if needs_own_record { used.insert(expected.sequence, call.op) } else { None };
+        if !needs_own_record {
+            continue;
+        }
+
+        let other = record_users.insert(expected.sequence, call.op);
         if let Some(other) = other {
             let problem = format!("two responses share record {}", expected.sequence);
             result.violate([other, call.op], problem);
@@ -70,9 +77,9 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     result
 }
 
-fn expected_record(call: &Record<'_>) -> Option<(ExpectedRecord, Micros)> {
-    let (at, reply) = call.ok()?;
-    let expected = match (call.call, reply) {
+fn expected_record(call: &Record<'_>) -> Option<ExpectedRecord> {
+    let success = call.ok()?;
+    let expected = match (call.call, success.reply) {
         (
             Call::Disclose { request, protector, .. },
             Reply::Disclose { version, audit, repeated, .. },
@@ -80,8 +87,9 @@ fn expected_record(call: &Record<'_>) -> Option<(ExpectedRecord, Micros)> {
             sequence: *audit,
             action: "disclose",
             request: request.to_string(),
-            key: Some((protector.to_string(), *version)),
+            key: Some(KeyVersion { protector: *protector, version: *version }),
             outcomes: if *repeated { &["repeated"] } else { &["ok"] },
+            answered_at: success.at,
         },
         (Call::Find { request, .. }, Reply::Find { audit, .. }) => ExpectedRecord {
             sequence: *audit,
@@ -89,20 +97,22 @@ fn expected_record(call: &Record<'_>) -> Option<(ExpectedRecord, Micros)> {
             request: request.to_string(),
             key: None,
             outcomes: &["ok", "repeated"],
+            answered_at: success.at,
         },
         (Call::Escrow { request, protector, .. }, Reply::Escrow { version, audit, .. }) => {
             ExpectedRecord {
                 sequence: *audit,
                 action: "escrow",
                 request: request.to_string(),
-                key: Some((protector.to_string(), *version)),
+                key: Some(KeyVersion { protector: *protector, version: *version }),
                 outcomes: &["ok"],
+                answered_at: success.at,
             }
         }
         _ => return None,
     };
 
-    Some((expected, at))
+    Some(expected)
 }
 
 fn describe_mismatch(expected: &ExpectedRecord, record: Option<&Audit>) -> Option<String> {
@@ -111,24 +121,27 @@ fn describe_mismatch(expected: &ExpectedRecord, record: Option<&Audit>) -> Optio
         return Some(format!("{action} {request} names record {sequence}, which does not exist"));
     };
 
-    let key_matches = expected.key.as_ref().is_none_or(|(protector, version)| {
-        record.protector == *protector && record.version == *version
+    let key_matches = expected.key.is_none_or(|key| {
+        let protector = key.protector.to_string();
+        record.protector == protector && record.version == key.version
     });
     let is_match = record.action == *action
         && record.request == *request
         && expected.outcomes.contains(&record.outcome.as_str())
         && key_matches;
+    if is_match {
+        return None;
+    }
 
-    (!is_match).then(|| {
-        format!(
-            "{action} {request} names record {sequence}, which is of {} {} ({}) and key {} in \
-             version {}",
-            record.action, record.request, record.outcome, record.protector, record.version
-        )
-    })
+    Some(format!(
+        "{action} {request} names record {sequence}, which is of {} {} ({}) and key {} in \
+         version {}",
+        record.action, record.request, record.outcome, record.protector, record.version
+    ))
 }
 
-/// A point in time at which an operation refers to a sequence number of the audit log.
+/// An event on the timeline of [`check_heads_not_stale`]: either a response that names an audit
+/// record, or the start of a call that reads the head of the audit log.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Moment {
     at: Micros,
@@ -139,29 +152,38 @@ struct Moment {
     sequence: u64,
 }
 
-/// Checks that an audit head read after a response is not older than that response's record.
+/// Checks that the audit head is never stale: if a head read starts after a response has arrived,
+/// the head must include the audit record of that response.
 fn check_heads_not_stale(history: &History<'_>, result: &mut CheckResult) {
     let mut moments = Vec::new();
     for call in &history.calls {
         let op = call.op;
-        if let Some((expected, at)) = expected_record(call) {
-            moments.push(Moment { at, is_response: true, op, sequence: expected.sequence });
-        } else if let Some((_, Reply::AuditHead { sequence, .. })) = call.ok() {
+        if let Some(ExpectedRecord { answered_at, sequence, .. }) = expected_record(call) {
+            moments.push(Moment { at: answered_at, is_response: true, op, sequence });
+        } else if let Some(Reply::AuditHead { sequence, .. }) = call.reply() {
             moments.push(Moment { at: call.at, is_response: false, op, sequence: *sequence });
         }
     }
     moments.sort_unstable();
 
-    let mut newest: Option<(u64, OpId)> = None;
-    for Moment { is_response, op, sequence, .. } in moments {
-        if is_response {
-            newest = newest.max(Some((sequence, op)));
-        } else if let Some((known, by)) = newest.filter(|(known, _)| *known > sequence) {
+    // Walk through time, and remember the response with the highest sequence number so far. Every
+    // head read that starts later must return at least that sequence number.
+    let mut newest_response: Option<&Moment> = None;
+    for moment in &moments {
+        if moment.is_response {
+            if newest_response
+                .is_none_or(|newest| (newest.sequence, newest.op) < (moment.sequence, moment.op))
+            {
+                newest_response = Some(moment);
+            }
+        } else if let Some(response) = newest_response
+            && response.sequence > moment.sequence
+        {
             let problem = format!(
-                "the chain ended at record {sequence} after call {by} had been answered with \
-                 record {known}"
+                "the chain ended at record {} after call {} had been answered with record {}",
+                moment.sequence, response.op, response.sequence
             );
-            result.violate([by, op], problem);
+            result.violate([response.op, moment.op], problem);
         }
     }
 }

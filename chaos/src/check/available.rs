@@ -18,7 +18,8 @@ use crate::history::{Call, Micros, SAFE_STOP, seconds};
 /// Time allowed for the cluster to recover from another fault. Also the bound for a fault kind that
 /// is no longer in the catalogue.
 const RECOVERY_WINDOW: Micros = 5_000_000;
-/// The outage bound for a stop that the status has permitted, whichever other fault is active.
+/// The longest outage that is allowed after a server was stopped because the cluster's status said
+/// that stopping it was safe. The bound applies even if another fault is active.
 const SAFE_STOP_BOUND: Micros = 10_000_000;
 
 /// Returns the catalogue's outage bound for a fault kind, or `None` if the fault affects several
@@ -88,9 +89,9 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     }
 
     for class in CLASSES {
-        if let Some(gap) =
-            gaps.iter().filter(|gap| gap.what == class).max_by_key(|gap| gap.length())
-        {
+        let longest_gap =
+            gaps.iter().filter(|gap| gap.what == class).max_by_key(|gap| gap.length());
+        if let Some(gap) = longest_gap {
             let length = seconds(gap.length());
             result.notes.push(format!("longest for {class}: {length:.2} s, during {}", gap.kind));
         }
@@ -125,18 +126,22 @@ pub(crate) fn gaps(history: &History<'_>) -> Vec<Gap> {
         };
 
         for Interval { from, to } in single_fault_intervals(history, window, &windows, end) {
-            // Sorting the whole history for each fault would take quadratic time.
-            let overlaps = |call: &&Record<'_>| {
-                call.at <= to && call.returned.is_none_or(|(end, _)| end >= from)
-            };
-            let during: Vec<_> = history.calls.iter().filter(overlaps).collect();
+            // Select the calls that overlap this interval first. Otherwise the whole history would
+            // be sorted for each fault, which would take quadratic time.
+            let overlapping_calls: Vec<_> = history
+                .calls
+                .iter()
+                .filter(|call| call.at <= to && call.returned.is_none_or(|end| end.at >= from))
+                .collect();
 
             for class in CLASSES {
-                let eligible = |call: &&Record<'_>| {
-                    is_in_class(call, class) && (faulty.is_none() || call.node != faulty)
-                };
-                let calls: Vec<_> = during.iter().copied().filter(eligible).collect();
-                if let Some(Interval { from, to }) = longest(&calls, from, to) {
+                let calls: Vec<_> = overlapping_calls
+                    .iter()
+                    .copied()
+                    .filter(|call| is_in_class(call, class))
+                    .filter(|call| faulty.is_none() || call.node != faulty)
+                    .collect();
+                if let Some(Interval { from, to }) = longest_outage(&calls, from, to) {
                     let kind = window.kind.clone();
                     gaps.push(Gap { what: class, from, to, fault: window.number, kind });
                 }
@@ -157,62 +162,76 @@ fn single_fault_intervals(
 ) -> Vec<Interval> {
     let mut parts = vec![Interval { from: window.from, to: window.to.min(end) }];
 
-    let others =
-        windows.iter().filter(|other| other.number != window.number && other.may_have_effect());
-    // No fault excuses an outage during a permitted stop, and such a stop excuses no later fault.
-    let excuses = |other: &&FaultWindow| match (window.kind.as_str(), other.kind.as_str()) {
-        (SAFE_STOP, _) => false,
-        (_, SAFE_STOP) => other.overlaps(window.from, window.to),
-        _ => other.nodes != window.nodes,
-    };
-    for other in others.filter(excuses) {
+    for other in windows {
+        if other.number == window.number || !other.may_have_effect() || !excuses(other, window) {
+            continue;
+        }
+
         // The effects of another fault may last until the cluster has recovered from it.
         let recovered_at = other.to.saturating_add(RECOVERY_WINDOW);
-        let cut = |part: Interval| {
-            let left = Interval { from: part.from, to: part.to.min(other.from) };
-            let right = Interval { from: part.from.max(recovered_at), to: part.to };
-            let is_disjoint = recovered_at <= part.from || part.to <= other.from;
-            if is_disjoint { vec![part] } else { vec![left, right] }
-        };
-        parts = parts.into_iter().flat_map(cut).filter(|part| part.from < part.to).collect();
+        parts = subtract(parts, Interval { from: other.from, to: recovered_at });
     }
 
     for stall in &history.stalls {
-        let cut = |part: Interval| {
-            let left = Interval { from: part.from, to: part.to.min(stall.from) };
-            let right = Interval { from: part.from.max(stall.to), to: part.to };
-            [left, right]
-        };
-        parts = parts.into_iter().flat_map(cut).filter(|part| part.from < part.to).collect();
+        parts = subtract(parts, *stall);
     }
 
     parts
 }
 
+/// Returns whether the `other` fault excuses an outage during `window`.
+fn excuses(other: &FaultWindow, window: &FaultWindow) -> bool {
+    // If the status permitted a stop, the cluster must stay available despite all other faults, so
+    // none of them is an excuse. A permitted stop itself excuses only the faults that it overlaps.
+    // Any other fault is an excuse if it hit different servers.
+    match (window.kind.as_str(), other.kind.as_str()) {
+        (SAFE_STOP, _) => false,
+        (_, SAFE_STOP) => other.overlaps(window.from, window.to),
+        _ => other.nodes != window.nodes,
+    }
+}
+
+/// Returns the non-empty intervals that remain of `parts` without `excluded`.
+fn subtract(parts: Vec<Interval>, excluded: Interval) -> Vec<Interval> {
+    let mut remainder = Vec::new();
+    for part in parts {
+        if excluded.to <= part.from || part.to <= excluded.from {
+            remainder.push(part);
+        } else {
+            remainder.push(Interval { from: part.from, to: excluded.from });
+            remainder.push(Interval { from: excluded.to, to: part.to });
+        }
+    }
+
+    remainder.retain(|part| part.from < part.to);
+    remainder
+}
+
 /// Returns the longest interval between `from` and `to` with a pending operation and no response.
-fn longest(calls: &[&Record<'_>], from: Micros, to: Micros) -> Option<Interval> {
-    let is_answered = |call: &&&Record<'_>| call.ok().is_some() || call.refused().is_some();
-    let ends = calls.iter().filter(is_answered).filter_map(|call| Some(call.returned?.0));
-    let mut ends: Vec<_> = ends.filter(|at| *at > from).collect();
+fn longest_outage(calls: &[&Record<'_>], from: Micros, to: Micros) -> Option<Interval> {
+    let mut ends: Vec<_> = calls
+        .iter()
+        .filter(|call| call.ok().is_some() || call.refused().is_some())
+        .filter_map(|call| Some(call.returned?.at))
+        .filter(|at| *at > from)
+        .collect();
     ends.sort_unstable();
 
     let mut starts: Vec<_> = calls.iter().map(|call| call.at).collect();
     starts.sort_unstable();
 
-    // Whether an operation was already pending at the given time.
-    let open_at = |at: Micros| {
-        calls.iter().any(|call| call.at <= at && call.returned.is_none_or(|(end, _)| end > at))
-    };
-
+    // Examine each interval between two consecutive responses, from `last` to `end`. If an
+    // operation was pending at `last`, the outage starts there. Otherwise it starts with the next
+    // invocation.
     let mut best: Option<Interval> = None;
     let mut last = from;
     for end in ends.into_iter().map(|end| end.min(to)).chain([to]) {
         let next = starts.get(starts.partition_point(|at| *at < last)).copied().unwrap_or(to);
-        // Do the cheap test first: most intervals between two responses are far shorter than the
-        // longest.
+        // `has_pending_call` scans all calls. Skip it if even the whole interval is no longer than
+        // the longest outage so far, which is the usual case.
         let upper = end.saturating_sub(last);
         if best.is_none_or(|best| upper > best.length()) {
-            let start = if open_at(last) { last } else { next.min(end) };
+            let start = if has_pending_call(calls, last) { last } else { next.min(end) };
             if start < end && best.is_none_or(|best| end - start > best.length()) {
                 best = Some(Interval { from: start, to: end });
             }
@@ -225,6 +244,11 @@ fn longest(calls: &[&Record<'_>], from: Micros, to: Micros) -> Option<Interval> 
     }
 
     best
+}
+
+/// Returns whether an operation was already pending at the given time.
+fn has_pending_call(calls: &[&Record<'_>], time: Micros) -> bool {
+    calls.iter().any(|call| call.at <= time && call.returned.is_none_or(|end| end.at > time))
 }
 
 #[cfg(test)]

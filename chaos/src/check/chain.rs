@@ -17,6 +17,13 @@ pub(crate) struct AuditListing<'a> {
     pub(crate) head: &'a str,
 }
 
+/// The hash of a record, and the first operation that returned it.
+#[derive(Clone, Copy)]
+struct ObservedHash<'a> {
+    hash: &'a str,
+    op: OpId,
+}
+
 /// Returns the name of an audit page: the SHA-256 of its whole content, in hex.
 pub(crate) fn page_name(records: &[Audit]) -> String {
     let mut sum = Sha256::new();
@@ -45,21 +52,25 @@ pub(crate) fn page_name(records: &[Audit]) -> String {
 
 /// Returns all audit listings. A page that is missing from the history appears as a gap.
 pub(crate) fn listings<'a>(history: &History<'a>) -> Vec<AuditListing<'a>> {
-    let listed = history.calls.iter().filter_map(|call| match call.ok() {
-        Some((_, Reply::AuditList { pages, records, head })) => {
-            let known = pages.iter().filter_map(|page| history.pages.get(page.as_str()));
-            let paged = known.copied().flatten();
-            let records = paged.chain(records).collect();
-            Some(AuditListing { op: call.op, node: call.node, records, head })
-        }
-        Some(_) | None => None,
-    });
-    listed.collect()
+    let mut listings = Vec::new();
+    for call in &history.calls {
+        let Some(Reply::AuditList { pages, records, head }) = call.reply() else { continue };
+        let records = pages
+            .iter()
+            .filter_map(|page| history.pages.get(page.as_str()))
+            .copied()
+            .flatten()
+            .chain(records)
+            .collect();
+        listings.push(AuditListing { op: call.op, node: call.node, records, head });
+    }
+
+    listings
 }
 
 /// Returns the audit listing with the most records.
 pub(crate) fn longest<'a>(history: &History<'a>) -> Option<AuditListing<'a>> {
-    listings(history).into_iter().max_by_key(|listed| listed.records.len())
+    listings(history).into_iter().max_by_key(|listing| listing.records.len())
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
@@ -68,33 +79,27 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let mut result = CheckResult::new("chain", claim, "records and heads");
 
     let listings = listings(history);
-    let mut known: BTreeMap<u64, (&str, OpId)> = BTreeMap::new();
-    for listed in &listings {
-        check_contiguous(listed, &mut result);
-        for record in &listed.records {
+    let mut listed_hashes: BTreeMap<u64, ObservedHash<'_>> = BTreeMap::new();
+    for listing in &listings {
+        check_contiguous(listing, &mut result);
+        for record in &listing.records {
             result.count();
-            let (first_hash, first_op) =
-                *known.entry(record.sequence).or_insert((&record.hash, listed.op));
-            if first_hash != record.hash {
+            let observation = ObservedHash { hash: &record.hash, op: listing.op };
+            let first = *listed_hashes.entry(record.sequence).or_insert(observation);
+            if first.hash != record.hash {
                 let problem = format!("record {} has two hashes", record.sequence);
-                result.violate([first_op, listed.op], problem);
+                result.violate([first.op, listing.op], problem);
                 break;
             }
         }
     }
-    check_heads(history, &known, &mut result);
+    check_heads(history, &listed_hashes, &mut result);
 
-    let nodes = history.final_nodes();
-    let mut unread = nodes.iter().filter(|node| {
-        let mut final_lists = history
-            .final_calls()
-            .filter(|(_, call)| matches!(call.ok(), Some((_, Reply::AuditList { .. }))));
-        !final_lists.any(|(reader, _)| reader == **node)
-    });
-
+    let unread_node =
+        history.final_nodes().into_iter().find(|node| !has_final_listing(history, *node));
     if let Some(reason) = history.final_phase_problem() {
         result.not_checked(reason);
-    } else if let Some(node) = unread.next() {
+    } else if let Some(node) = unread_node {
         result.not_checked(format!(
             "the audit log could not be read from node {node} in the final phase"
         ));
@@ -103,59 +108,68 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     result
 }
 
-fn check_contiguous(listed: &AuditListing<'_>, result: &mut CheckResult) {
-    let route = listed.node.map_or_else(String::new, |node| format!(" through node {node}"));
-    for (expected, record) in (1_u64..).zip(&listed.records) {
+/// Returns whether a node listed the audit log in the final phase.
+fn has_final_listing(history: &History<'_>, node: u64) -> bool {
+    history
+        .final_calls()
+        .filter(|call| call.node == Some(node))
+        .any(|call| matches!(call.reply(), Some(Reply::AuditList { .. })))
+}
+
+fn check_contiguous(listing: &AuditListing<'_>, result: &mut CheckResult) {
+    let route = listing.node.map_or_else(String::new, |node| format!(" through node {node}"));
+    for (expected, record) in (1_u64..).zip(&listing.records) {
         if record.sequence != expected {
             let problem =
                 format!("the chain{route} has record {} after {}", record.sequence, expected - 1);
-            result.violate([listed.op], problem);
+            result.violate([listing.op], problem);
             return;
         }
     }
 
-    if let Some(last) = listed.records.last().filter(|last| last.hash != listed.head) {
+    if let Some(last) = listing.records.last().filter(|last| last.hash != listing.head) {
         let problem =
             format!("the chain{route} ends at record {}, which is not its head", last.sequence);
-        result.violate([listed.op], problem);
+        result.violate([listing.op], problem);
     }
 }
 
 fn check_heads(
     history: &History<'_>,
-    known: &BTreeMap<u64, (&str, OpId)>,
+    listed_hashes: &BTreeMap<u64, ObservedHash<'_>>,
     result: &mut CheckResult,
 ) {
-    let mut heads: BTreeMap<u64, (&str, OpId)> = BTreeMap::new();
-    let mut beyond = 0_u64;
-    let last = known.keys().next_back().copied().unwrap_or(0);
+    let mut heads: BTreeMap<u64, ObservedHash<'_>> = BTreeMap::new();
+    let mut later_heads = 0_u64;
+    let last = listed_hashes.keys().next_back().copied().unwrap_or(0);
 
     for call in &history.calls {
-        let Some((_, Reply::AuditHead { sequence, hash, .. })) = call.ok() else { continue };
-        if *sequence == 0 {
+        let Some(Reply::AuditHead { sequence, hash, .. }) = call.reply() else { continue };
+        let is_log_empty = *sequence == 0;
+        if is_log_empty {
             continue;
         }
 
         result.count();
-        let (first_hash, first_op) = *heads.entry(*sequence).or_insert((hash, call.op));
-        if first_hash != hash {
+        let first = *heads.entry(*sequence).or_insert(ObservedHash { hash, op: call.op });
+        if first.hash != hash {
             let problem = format!("two heads at record {sequence} differ");
-            result.violate([first_op, call.op], problem);
+            result.violate([first.op, call.op], problem);
         }
 
-        match known.get(sequence) {
-            Some((listed, op)) if listed != hash => {
+        match listed_hashes.get(sequence) {
+            Some(record) if record.hash != hash => {
                 let problem = format!("the head at record {sequence} is not in the hash chain");
-                result.violate([call.op, *op], problem);
+                result.violate([call.op, record.op], problem);
             }
             Some(_) => {}
-            None if *sequence > last => beyond = beyond.saturating_add(1),
+            None if *sequence > last => later_heads = later_heads.saturating_add(1),
             None => {}
         }
     }
 
-    if beyond > 0 {
-        result.notes.push(format!("{beyond} heads lie beyond the last listing"));
+    if later_heads > 0 {
+        result.notes.push(format!("{later_heads} heads lie beyond the last listing"));
     }
 }
 

@@ -20,26 +20,26 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         return result;
     };
 
-    let escrowed =
-        chain.records.iter().filter(|record| record.action == "escrow" && record.outcome == "ok");
-    let escrowed: BTreeSet<&str> = escrowed.map(|record| record.request.as_str()).collect();
+    let escrowed_requests: BTreeSet<&str> = chain
+        .records
+        .iter()
+        .filter(|record| record.action == "escrow" && record.outcome == "ok")
+        .map(|record| record.request.as_str())
+        .collect();
 
     for write in &history.writes {
-        let not_done = write.calls.iter().all(|call| {
-            matches!(call.returned, Some((_, Outcome::Unknown { reported_not_done: true, .. })))
+        let is_reported_not_done = write.calls.iter().all(|call| {
+            matches!(call.outcome(), Some(Outcome::Unknown { reported_not_done: true, .. }))
         });
-        if not_done {
-            result.require(
-                !escrowed.contains(write.request.to_string().as_str()),
-                &write.ops(),
-                || {
-                    format!(
-                        "escrow {} took effect, but the client reported that nothing was done",
-                        write.request
-                    )
-                },
-            );
+        if !is_reported_not_done {
+            continue;
         }
+
+        let request = write.request.to_string();
+        let took_effect = escrowed_requests.contains(request.as_str());
+        result.require(!took_effect, &write.ops(), || {
+            format!("escrow {request} took effect, but the client reported that nothing was done")
+        });
     }
 
     if result.checked == 0 {

@@ -7,7 +7,8 @@ use super::windows::windows;
 
 /// Value of `checker` in the findings that this checker evaluates.
 pub(crate) const DAMAGE: &str = "damage";
-/// The fault group whose faults each record one such finding.
+/// The group of the faults that corrupt files. Each of these faults records one finding for this
+/// checker.
 const GROUP: &str = "damage";
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
@@ -24,13 +25,15 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         }
     }
 
-    let damaged = windows(history).into_iter().filter(|window| {
-        let kind = crate::fault::find_kind(&window.kind);
-        window.installed() && kind.is_some_and(|kind| kind.group == GROUP)
-    });
-    let damaged = damaged.count() as u64;
-    if damaged > result.checked {
-        let unseen = damaged - result.checked;
+    let damaged_servers = windows(history)
+        .into_iter()
+        .filter(|window| {
+            let kind = crate::fault::find_kind(&window.kind);
+            window.installed() && kind.is_some_and(|kind| kind.group == GROUP)
+        })
+        .count() as u64;
+    if damaged_servers > result.checked {
+        let unseen = damaged_servers - result.checked;
         result.not_checked(format!("the reaction of {unseen} damaged servers was not checked"));
     }
 

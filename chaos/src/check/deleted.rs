@@ -5,54 +5,74 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 use super::chain::longest;
-use super::index::History;
+use super::index::{History, KeyVersion};
 use crate::history::{Call, LifeCycleCommand};
 
-/// Returns the sequence number of the `key-delete` record of each key ID and version that was
-/// deleted while an approved deletion covered its device. Other such records excuse nothing.
-pub(crate) fn deleted_keys(history: &History<'_>) -> BTreeMap<(Uuid, u32), u64> {
-    let mut deleted = BTreeMap::new();
-    let Some(chain) = longest(history) else { return deleted };
+/// A merge of an old device into a new one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Merge {
+    old: Uuid,
+    new: Uuid,
+}
 
-    // The record of a merge names only the new device, so the calls supply the old one.
-    let merges: BTreeSet<(Uuid, Uuid)> = history
+/// Returns the deliberately deleted key versions, each with the sequence number of its `key-delete`
+/// record. A `key-delete` record counts only if a deletion had been approved for the key's device,
+/// or for the device into which that device was merged.
+pub(crate) fn deleted_keys(history: &History<'_>) -> BTreeMap<KeyVersion, u64> {
+    let mut deletions = BTreeMap::new();
+    let Some(chain) = longest(history) else { return deletions };
+
+    // The audit record of a merge names only the new device, so the old device is taken from the
+    // calls that requested the merge.
+    let requested_merges: BTreeSet<Merge> = history
         .calls
         .iter()
         .filter_map(|call| match call.call {
-            Call::LifeCycle { command: LifeCycleCommand::Merge { old, new } } => Some((*old, *new)),
+            Call::LifeCycle { command: LifeCycleCommand::Merge { old, new } } => {
+                Some(Merge { old: *old, new: *new })
+            }
             _ => None,
         })
         .collect();
 
-    let mut approved: BTreeSet<Uuid> = BTreeSet::new();
-    let mut merged: BTreeSet<(Uuid, Uuid)> = BTreeSet::new();
-    let mut scheduled = None;
+    let mut approved_devices: BTreeSet<Uuid> = BTreeSet::new();
+    let mut active_merges: BTreeSet<Merge> = BTreeSet::new();
+
+    // The record of an approval directly follows the record of the approved command. This holds the
+    // device of the last scheduled deletion and the sequence number that its approval must have.
+    let mut last_schedule = None;
     for record in chain.records.iter().filter(|record| record.outcome == "ok") {
         let Ok(device) = record.device.parse::<Uuid>() else { continue };
         match record.action.as_str() {
-            "deletion-schedule" => scheduled = Some((device, record.sequence.saturating_add(1))),
-            "change-approve" if scheduled == Some((device, record.sequence)) => {
-                approved.insert(device);
+            "deletion-schedule" => {
+                last_schedule = Some((device, record.sequence.saturating_add(1)))
+            }
+            "change-approve" if last_schedule == Some((device, record.sequence)) => {
+                approved_devices.insert(device);
             }
             "deletion-cancel" | "device-delete" => {
-                approved.remove(&device);
+                approved_devices.remove(&device);
             }
             "device-merge" => {
-                merged.extend(merges.iter().copied().filter(|(_, new)| *new == device))
+                active_merges
+                    .extend(requested_merges.iter().copied().filter(|merge| merge.new == device));
             }
-            "device-unmerge" => merged.retain(|(old, _)| *old != device),
+            "device-unmerge" => active_merges.retain(|merge| merge.old != device),
             "key-delete" => {
-                let is_covered = approved.contains(&device)
-                    || merged.iter().any(|(old, new)| *old == device && approved.contains(new));
+                let is_covered = approved_devices.contains(&device)
+                    || active_merges
+                        .iter()
+                        .any(|merge| merge.old == device && approved_devices.contains(&merge.new));
                 if is_covered && let Ok(protector) = record.protector.parse::<Uuid>() {
-                    deleted.insert((protector, record.version), record.sequence);
+                    let key = KeyVersion { protector, version: record.version };
+                    deletions.insert(key, record.sequence);
                 }
             }
             _ => {}
         }
     }
 
-    deleted
+    deletions
 }
 
 #[cfg(test)]
@@ -76,7 +96,8 @@ mod tests {
         builder.call(1, 2, Call::LifeCycle { command }, unknown());
         builder.call(3, 4, Call::AuditList, listing(records.collect()));
 
-        deleted_keys(&History::new(&builder.events)).contains_key(&(id(0x2001), 1))
+        let key = KeyVersion { protector: id(0x2001), version: 1 };
+        deleted_keys(&History::new(&builder.events)).contains_key(&key)
     }
 
     #[test]

@@ -5,11 +5,18 @@ use std::collections::BTreeMap;
 use super::index::History;
 use super::verdict::CheckResult;
 
+/// The digest of a node's state.
+#[derive(Clone, Copy)]
+struct NodeDigest<'a> {
+    digest: &'a str,
+    node: u64,
+}
+
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let claim = "the digests of the servers' states are equal at equal log index";
     let mut result = CheckResult::new("digest", claim, "digests of different servers compared");
 
-    let mut known: BTreeMap<u64, (&str, u64)> = BTreeMap::new();
+    let mut first_digests: BTreeMap<u64, NodeDigest<'_>> = BTreeMap::new();
     for sample in &history.samples {
         let Some(status) = &sample.status else { continue };
         let node = sample.node;
@@ -22,7 +29,8 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         }
 
         let index = status.applied;
-        let (digest, first_node) = *known.entry(index).or_insert((&status.digest, node));
+        let NodeDigest { digest, node: first_node } =
+            *first_digests.entry(index).or_insert(NodeDigest { digest: &status.digest, node });
         if first_node != node {
             result.count();
         }

@@ -38,25 +38,64 @@ pub(crate) struct Record<'a> {
     pub(crate) call: &'a Call,
     pub(crate) at: Micros,
     /// `None` if the operation never completed, which is treated as an unknown outcome.
-    pub(crate) returned: Option<(Micros, &'a Outcome)>,
+    pub(crate) returned: Option<Completion<'a>>,
+}
+
+/// The time and the outcome with which an operation completed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Completion<'a> {
+    pub(crate) at: Micros,
+    pub(crate) outcome: &'a Outcome,
+}
+
+/// The completion of an operation that succeeded.
+pub(crate) struct Success<'a> {
+    pub(crate) at: Micros,
+    pub(crate) reply: &'a Reply,
+}
+
+/// The completion of an operation that was refused.
+pub(crate) struct Refusal<'a> {
+    pub(crate) at: Micros,
+    pub(crate) reason: &'a str,
 }
 
 impl<'a> Record<'a> {
+    /// Returns the outcome if the operation completed.
+    pub(crate) fn outcome(&self) -> Option<&'a Outcome> {
+        self.returned.map(|completion| completion.outcome)
+    }
+
+    /// Returns the reply if the operation succeeded.
+    pub(crate) fn reply(&self) -> Option<&'a Reply> {
+        self.ok().map(|success| success.reply)
+    }
+
     /// Returns the completion time and the reply if the operation succeeded.
-    pub(crate) fn ok(&self) -> Option<(Micros, &'a Reply)> {
-        match self.returned {
-            Some((at, Outcome::Ok { reply })) => Some((at, reply)),
-            Some((_, Outcome::Refused { .. } | Outcome::Unknown { .. })) | None => None,
+    pub(crate) fn ok(&self) -> Option<Success<'a>> {
+        let Completion { at, outcome } = self.returned?;
+        match outcome {
+            Outcome::Ok { reply } => Some(Success { at, reply }),
+            Outcome::Refused { .. } | Outcome::Unknown { .. } => None,
         }
     }
 
     /// Returns the completion time and the reason if the operation was refused.
-    pub(crate) fn refused(&self) -> Option<(Micros, &'a str)> {
-        match self.returned {
-            Some((at, Outcome::Refused { reason, .. })) => Some((at, reason)),
-            Some((_, Outcome::Ok { .. } | Outcome::Unknown { .. })) | None => None,
+    pub(crate) fn refused(&self) -> Option<Refusal<'a>> {
+        let Completion { at, outcome } = self.returned?;
+        match outcome {
+            Outcome::Refused { reason, .. } => Some(Refusal { at, reason }),
+            Outcome::Ok { .. } | Outcome::Unknown { .. } => None,
         }
     }
+}
+
+/// One version of a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct KeyVersion {
+    /// The key ID.
+    pub(crate) protector: Uuid,
+    pub(crate) version: u32,
 }
 
 /// An escrow. All calls with the same request ID form one write.
@@ -100,6 +139,13 @@ pub(crate) struct Ack {
     pub(crate) audit: u64,
 }
 
+/// The start of a phase of the run.
+#[derive(Debug)]
+pub(crate) struct PhaseStart<'a> {
+    pub(crate) at: Micros,
+    pub(crate) name: &'a str,
+}
+
 /// The indexed history of a run.
 #[derive(Debug, Default)]
 pub(crate) struct History<'a> {
@@ -113,7 +159,7 @@ pub(crate) struct History<'a> {
     pub(crate) writes: Vec<Write<'a>>,
     pub(crate) faults: Vec<&'a FaultEvent>,
     pub(crate) samples: Vec<&'a Sample>,
-    pub(crate) phases: Vec<(Micros, &'a str)>,
+    pub(crate) phases: Vec<PhaseStart<'a>>,
     /// Intervals in which the harness stalled. Observations from these intervals do not reflect the
     /// servers' latency.
     pub(crate) stalls: Vec<Interval>,
@@ -135,8 +181,8 @@ impl<'a> History<'a> {
         }
 
         history.calls.sort_by_key(|call| (call.at, call.op));
-        history.stalls = stalls(&history.calls);
-        history.writes = writes(&history.calls, &mut history.problems);
+        history.stalls = find_stalls(&history.calls);
+        history.writes = group_writes(&history.calls, &mut history.problems);
         history
     }
 
@@ -148,8 +194,8 @@ impl<'a> History<'a> {
                 }
                 0
             }
-            Event::Invoke(invoke) => self.invoke(invoke, open),
-            Event::Return(done) => self.returned(done, open),
+            Event::Invoke(invoke) => self.index_invocation(invoke, open),
+            Event::Return(done) => self.index_completion(done, open),
             Event::Fault(fault) => {
                 self.faults.push(fault);
                 fault.until
@@ -159,7 +205,7 @@ impl<'a> History<'a> {
                 sample.at
             }
             Event::Phase { at, name } => {
-                self.phases.push((*at, name));
+                self.phases.push(PhaseStart { at: *at, name });
                 *at
             }
             Event::Change(ChangeEvent { until: at, .. }) | Event::Members(Members { at, .. }) => {
@@ -183,7 +229,7 @@ impl<'a> History<'a> {
         self.last = self.last.max(at);
     }
 
-    fn invoke(&mut self, invoke: &'a Invoke, open: &mut BTreeMap<OpId, usize>) -> Micros {
+    fn index_invocation(&mut self, invoke: &'a Invoke, open: &mut BTreeMap<OpId, usize>) -> Micros {
         let Invoke { at, op, node, browser, call, .. } = invoke;
         if open.insert(*op, self.calls.len()).is_some() {
             self.problems.push(format!("call {op} is sent twice"));
@@ -200,11 +246,12 @@ impl<'a> History<'a> {
         *at
     }
 
-    fn returned(&mut self, completion: &'a Return, open: &BTreeMap<OpId, usize>) -> Micros {
+    fn index_completion(&mut self, completion: &'a Return, open: &BTreeMap<OpId, usize>) -> Micros {
         let call = open.get(&completion.op).and_then(|index| self.calls.get_mut(*index));
         match call {
             Some(call) if call.returned.is_none() && call.at <= completion.at => {
-                call.returned = Some((completion.at, &completion.outcome));
+                call.returned =
+                    Some(Completion { at: completion.at, outcome: &completion.outcome });
             }
             Some(_) => {
                 self.problems.push(format!("call {} ends twice or too early", completion.op))
@@ -216,19 +263,18 @@ impl<'a> History<'a> {
 
     /// Returns the start time of the final phase, in which everything is read back.
     pub(crate) fn final_from(&self) -> Option<Micros> {
-        self.phases.iter().rev().find(|(_, name)| *name == FINAL).map(|(at, _)| *at)
+        self.phases.iter().rev().find(|phase| phase.name == FINAL).map(|phase| phase.at)
     }
 
-    /// Returns the final phase's operations that are pinned to a node, each with its node ID.
-    pub(crate) fn final_calls(&self) -> impl Iterator<Item = (u64, &Record<'a>)> {
+    /// Returns the final phase's operations that are pinned to a node.
+    pub(crate) fn final_calls(&self) -> impl Iterator<Item = &Record<'a>> {
         let from = self.final_from().unwrap_or(Micros::MAX);
-        let calls = self.calls.iter().filter(move |call| call.at >= from);
-        calls.filter_map(|call| call.node.map(|node| (node, call)))
+        self.calls.iter().filter(move |call| call.at >= from && call.node.is_some())
     }
 
     /// Returns the nodes that were read in the final phase.
     pub(crate) fn final_nodes(&self) -> Vec<u64> {
-        let mut nodes: Vec<_> = self.final_calls().map(|(node, _)| node).collect();
+        let mut nodes: Vec<_> = self.final_calls().filter_map(|call| call.node).collect();
         nodes.sort_unstable();
         nodes.dedup();
         nodes
@@ -247,15 +293,18 @@ impl<'a> History<'a> {
     }
 }
 
-fn stalls(calls: &[Record<'_>]) -> Vec<Interval> {
+fn find_stalls(calls: &[Record<'_>]) -> Vec<Interval> {
     // An audit listing has no overall timeout: it continues as long as data arrives.
-    let limited = calls.iter().filter(|call| !matches!(call.call, Call::AuditList));
-    let intervals =
-        limited.filter_map(|call| Some(Interval { from: call.at, to: call.returned?.0 }));
-    let long = intervals.filter(|interval| interval.length() > HARNESS_STALL_THRESHOLD);
+    let long_intervals = calls
+        .iter()
+        .filter(|call| !matches!(call.call, Call::AuditList))
+        .filter_map(|call| Some(Interval { from: call.at, to: call.returned?.at }))
+        .filter(|interval| interval.length() > HARNESS_STALL_THRESHOLD);
 
+    // Merge overlapping intervals. The calls are sorted by invocation time, so an interval can
+    // overlap only the last stall.
     let mut stalls: Vec<Interval> = Vec::new();
-    for interval in long {
+    for interval in long_intervals {
         match stalls.last_mut() {
             Some(last) if interval.from <= last.to => last.to = last.to.max(interval.to),
             Some(_) | None => stalls.push(interval),
@@ -265,7 +314,7 @@ fn stalls(calls: &[Record<'_>]) -> Vec<Interval> {
     stalls
 }
 
-fn writes<'a>(calls: &[Record<'a>], problems: &mut Vec<String>) -> Vec<Write<'a>> {
+fn group_writes<'a>(calls: &[Record<'a>], problems: &mut Vec<String>) -> Vec<Write<'a>> {
     let mut by_request: BTreeMap<Uuid, usize> = BTreeMap::new();
     let mut writes: Vec<Write<'a>> = Vec::new();
     for record in calls {
@@ -299,17 +348,18 @@ fn writes<'a>(calls: &[Record<'a>], problems: &mut Vec<String>) -> Vec<Write<'a>
 
         write.calls.push(*record);
         match record.ok() {
-            Some((at, Reply::Escrow { version, position, audit, .. })) => {
+            Some(Success { at, reply: Reply::Escrow { version, position, audit, .. } }) => {
                 let version = *version;
                 let position = *position;
                 let audit = *audit;
                 let ack = Ack { op: record.op, at, version, position, audit };
-                if write.ack.is_none_or(|known| at < known.at) {
+                if write.ack.is_none_or(|earliest| at < earliest.at) {
                     write.ack = Some(ack);
                 }
             }
             Some(_) => problems.push(format!("call {} has the answer to another", record.op)),
-            None => write.unknown |= record.refused().is_none(),
+            None if record.refused().is_some() => {}
+            None => write.unknown = true,
         }
     }
 

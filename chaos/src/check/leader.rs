@@ -21,14 +21,16 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         let term = status.term;
         result.count();
 
-        // A disk copy has the term of its time, and must have left that term when it has caught up.
-        if let Some(before) =
-            last_led_terms.get(&node).filter(|before| **before > term && !status.copied)
+        // A server that was started from a disk copy is back in the term in which the copy was
+        // taken. It is therefore exempt from this check until it has caught up.
+        if let Some(led_term) = last_led_terms.get(&node)
+            && *led_term > term
+            && !status.copied
         {
             // A leader has persisted its vote, so a lower term means that the vote was lost.
             result.violate(
                 [],
-                format!("node {node} led in term {before} and is in term {term} later"),
+                format!("node {node} led in term {led_term} and is in term {term} later"),
             );
         }
 

@@ -1,9 +1,9 @@
 //! Checks that no server's memory or file descriptor count grows without bound.
 //!
 //! The lifetime of each server process is divided into thirds. Growth is a leak if the median of
-//! the last third is far above that of the first and is still rising, so a cache that fills up and
-//! then stays constant is not a leak. Neither are resources that are released before the end, as
-//! after a connection flood.
+//! the last third is far above the median of the first third and is still rising. A cache that
+//! fills up and then stays constant is therefore not a leak. Resources that are released before the
+//! process ends, for example after a connection flood, are not a leak either.
 
 use std::collections::BTreeMap;
 
@@ -34,12 +34,13 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         result.count();
         let node = first.node;
         let rss: Vec<_> = life.iter().filter_map(|sample| sample.rss).collect();
-        let open: Vec<_> = life.iter().filter_map(|sample| sample.descriptors).collect();
+        let descriptors: Vec<_> = life.iter().filter_map(|sample| sample.descriptors).collect();
 
-        for (values, slack, unit) in
-            [(rss, MEMORY_SLACK_BYTES, "bytes of memory"), (open, DESCRIPTOR_SLACK, "descriptors")]
-        {
-            let Some([early, middle, late]) = thirds(&values) else { continue };
+        for (values, slack, unit) in [
+            (rss, MEMORY_SLACK_BYTES, "bytes of memory"),
+            (descriptors, DESCRIPTOR_SLACK, "descriptors"),
+        ] {
+            let Some([early, middle, late]) = medians_of_thirds(&values) else { continue };
             let limit = early.saturating_mul(2).saturating_add(slack);
             let grows_still = late.saturating_sub(middle) > slack / 4;
             let end = values.rchunks(TRAILING_SAMPLES).next().and_then(median);
@@ -59,10 +60,10 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
 
 /// Groups the samples by process lifetime.
 fn lifetimes<'a>(history: &History<'a>) -> Vec<Vec<&'a Sample>> {
-    let mut open: BTreeMap<u64, Vec<&'a Sample>> = BTreeMap::new();
+    let mut current_lifetimes: BTreeMap<u64, Vec<&'a Sample>> = BTreeMap::new();
     let mut lifetimes = Vec::new();
     for sample in &history.samples {
-        let life = open.entry(sample.node).or_default();
+        let life = current_lifetimes.entry(sample.node).or_default();
         let previous_rss = life.last().and_then(|last| last.rss).unwrap_or(0);
         // A restart between two samples appears as a drop in RSS.
         let restarted = sample.rss.is_none_or(|rss| rss < previous_rss / 2);
@@ -74,11 +75,11 @@ fn lifetimes<'a>(history: &History<'a>) -> Vec<Vec<&'a Sample>> {
         }
     }
 
-    lifetimes.extend(open.into_values());
+    lifetimes.extend(current_lifetimes.into_values());
     lifetimes
 }
 
-fn thirds(values: &[u64]) -> Option<[u64; 3]> {
+fn medians_of_thirds(values: &[u64]) -> Option<[u64; 3]> {
     let third = values.len() / 3;
     let mut medians = values.chunks(third.max(1)).map(median);
     Some([medians.next()??, medians.next()??, medians.next()??])

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 use super::chain::longest;
-use super::index::History;
+use super::index::{History, Success};
 use super::verdict::CheckResult;
 use crate::history::{Audit, Call, LifeCycleCommand, Micros, OpId, Reply};
 
@@ -62,12 +62,22 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     result
 }
 
-/// The searches of a run, whose responses relate real time to the audit log.
+/// The successful searches of a run. Each search response names its audit record, so the searches
+/// show how long the audit log was at a given time.
 pub(super) struct Searches {
-    /// By completion time, the highest record of the searches that had completed by then.
-    completed: Vec<(Micros, u64)>,
-    /// By invocation time, the lowest record of the searches that were invoked from then on.
-    invoked: Vec<(Micros, u64)>,
+    /// Sorted by completion time. Each entry holds the highest sequence number among the searches
+    /// that had completed by that time.
+    completed: Vec<DatedRecord>,
+    /// Sorted by invocation time. Each entry holds the lowest sequence number among the searches
+    /// that were invoked at that time or later.
+    invoked: Vec<DatedRecord>,
+}
+
+/// A point in time, and the sequence number of an audit record.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct DatedRecord {
+    at: Micros,
+    sequence: u64,
 }
 
 /// The sequence numbers of the audit records that enclose a call's record.
@@ -81,43 +91,51 @@ impl Searches {
         let mut completed = Vec::new();
         let mut invoked = Vec::new();
         for call in &history.calls {
-            if let Some((end, Reply::Find { audit, .. })) = call.ok() {
-                completed.push((end, *audit));
-                invoked.push((call.at, *audit));
+            if let Some(Success { at, reply: Reply::Find { audit, .. } }) = call.ok() {
+                completed.push(DatedRecord { at, sequence: *audit });
+                invoked.push(DatedRecord { at: call.at, sequence: *audit });
             }
         }
         completed.sort_unstable();
 
+        // Replace each sequence number by the running maximum.
         let mut highest = 0;
-        let mut lowest = u64::MAX;
-        for (_, record) in &mut completed {
-            highest = highest.max(*record);
-            *record = highest;
+        for record in &mut completed {
+            highest = highest.max(record.sequence);
+            record.sequence = highest;
         }
 
-        for (_, record) in invoked.iter_mut().rev() {
-            lowest = lowest.min(*record);
-            *record = lowest;
+        // `history.calls` is in invocation order, so `invoked` is already sorted. Replace each
+        // sequence number by the running minimum, starting from the end.
+        let mut lowest = u64::MAX;
+        for record in invoked.iter_mut().rev() {
+            lowest = lowest.min(record.sequence);
+            record.sequence = lowest;
         }
 
         Self { completed, invoked }
     }
 
-    /// Returns the records between which the record of a call from `from` to `to` must lie.
-    pub(super) fn around(&self, from: Micros, to: Micros) -> RecordBounds {
-        let before = self.completed.partition_point(|(at, _)| *at < from).checked_sub(1);
-        let before = before.and_then(|index| self.completed.get(index));
-        let after = self.invoked.get(self.invoked.partition_point(|(at, _)| *at <= to));
+    /// Returns exclusive bounds for the sequence number of a record that was written between the
+    /// times `from` and `to`.
+    pub(super) fn record_bounds(&self, from: Micros, to: Micros) -> RecordBounds {
+        let before = self
+            .completed
+            .partition_point(|record| record.at < from)
+            .checked_sub(1)
+            .and_then(|index| self.completed.get(index))
+            .map_or(0, |record| record.sequence);
 
-        RecordBounds {
-            before: before.map_or(0, |(_, record)| *record),
-            after: after.map_or(u64::MAX, |(_, record)| *record),
-        }
+        let next_index = self.invoked.partition_point(|record| record.at <= to);
+        let after = self.invoked.get(next_index).map_or(u64::MAX, |record| record.sequence);
+
+        RecordBounds { before, after }
     }
 }
 
-/// Matches each acknowledged command with a record that was written during its call. The history
-/// lacks the commands' request IDs, but one client sends them all, one at a time.
+/// Matches each acknowledged command with an audit record that was written during its call. The
+/// history lacks the commands' request IDs, so records are matched by action and time. This is
+/// sufficient because a single client sends all commands, one at a time.
 fn check_records(history: &History<'_>, records: &[&Audit], result: &mut CheckResult) {
     let mut unmatched: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
     for record in records.iter().filter(|record| is_life_cycle_action(&record.action)) {
@@ -129,25 +147,32 @@ fn check_records(history: &History<'_>, records: &[&Audit], result: &mut CheckRe
 
     let searches = Searches::new(history);
     for call in &history.calls {
-        let (Call::LifeCycle { command }, Some((end, Reply::LifeCycle { pending }))) =
-            (call.call, call.ok())
-        else {
+        let Call::LifeCycle { command } = call.call else { continue };
+        let Some(Success { at: end, reply: Reply::LifeCycle { pending } }) = call.ok() else {
             continue;
         };
 
         let action = if *pending { "change-propose" } else { command.action() };
-        let RecordBounds { before, after } = searches.around(call.at, end);
+        let RecordBounds { before, after } = searches.record_bounds(call.at, end);
         let candidates = unmatched.entry(action).or_default();
-        let next = candidates.range(before.saturating_add(1)..).next().copied();
-        let is_matched = next.is_some_and(|next| next < after && candidates.remove(&next));
-        result.require(is_matched, &[call.op], || {
+        let record = candidates
+            .range(before.saturating_add(1)..)
+            .next()
+            .copied()
+            .filter(|sequence| *sequence < after);
+        if let Some(sequence) = record {
+            candidates.remove(&sequence);
+        }
+
+        result.require(record.is_some(), &[call.op], || {
             format!("{command:?} was acknowledged, and has no {action} record of its own")
         });
     }
 }
 
-/// Checks that the record of each approval for a device directly follows that of the released
-/// command. An approved erasure only begins to wait.
+/// Checks that each approval record for a device directly follows the record of the command that
+/// was approved. An approved erasure only starts a waiting period, so its record is
+/// `deletion-schedule`.
 fn check_approvals(records: &[&Audit], result: &mut CheckResult) {
     for (released, approval) in records.iter().zip(records.iter().skip(1)) {
         if approval.action == "change-approve"
@@ -165,31 +190,40 @@ fn check_approvals(records: &[&Audit], result: &mut CheckResult) {
     }
 }
 
+/// The call that marked a device as lost.
+struct LostMark {
+    op: OpId,
+    acknowledged_at: Micros,
+}
+
 /// Checks that no disclosure succeeds between an acknowledged lost mark and the next attempt to
 /// remove it. The workload never obtains an approval for a disclosure.
 fn check_lost_marks(history: &History<'_>, result: &mut CheckResult) {
     let devices: BTreeMap<Uuid, Uuid> =
         history.writes.iter().map(|write| (write.protector, write.device)).collect();
-    // For each lost device, the call that marked it and the time of the acknowledgement.
-    let mut lost: BTreeMap<Uuid, (OpId, Micros)> = BTreeMap::new();
+    let mut lost_marks: BTreeMap<Uuid, LostMark> = BTreeMap::new();
     let mut refusals = 0_u64;
 
     for call in &history.calls {
         match call.call {
             Call::LifeCycle { command: LifeCycleCommand::MarkLost(device) } => {
-                lost.extend(call.ok().map(|(end, _)| (*device, (call.op, end))));
+                if let Some(success) = call.ok() {
+                    lost_marks
+                        .insert(*device, LostMark { op: call.op, acknowledged_at: success.at });
+                }
             }
             Call::LifeCycle { command: LifeCycleCommand::MarkFound(device) } => {
-                lost.remove(device);
+                lost_marks.remove(device);
             }
             Call::Disclose { protector, .. } => {
-                let mark = devices.get(protector).and_then(|device| lost.get(device));
-                let Some((marked, _)) = mark.filter(|(_, since)| *since < call.at) else {
+                let Some(device) = devices.get(protector) else { continue };
+                let Some(mark) = lost_marks.get(device) else { continue };
+                if mark.acknowledged_at >= call.at {
                     continue;
-                };
+                }
 
                 refusals = refusals.saturating_add(u64::from(call.refused().is_some()));
-                result.require(call.ok().is_none(), &[*marked, call.op], || {
+                result.require(call.ok().is_none(), &[mark.op, call.op], || {
                     format!("key {protector} of a lost device was disclosed without an approval")
                 });
             }

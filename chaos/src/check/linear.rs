@@ -5,8 +5,8 @@
 //! state, so each is searched separately. A write with an unknown outcome may take effect at any
 //! time after its invocation, or never. All calls with the same request ID form one write. A device
 //! read is a read of each of the device's volumes. A search or a disclosure shows which writes had
-//! taken effect. A stale-version refusal shows that the version differed and that this write had
-//! not taken effect.
+//! taken effect. A stale-version refusal shows that the volume's version was not the expected
+//! version, and that the refused write had not taken effect.
 
 use std::collections::BTreeSet;
 
@@ -72,16 +72,22 @@ pub(crate) enum SearchResult {
 /// Returns the register after an operation, or `None` if the operation cannot be linearized next.
 fn apply(action: &RegisterAction, register: Register, done: &OpSet) -> Option<Register> {
     match action {
-        RegisterAction::Write { expected, protector } => (register.version == *expected)
-            .then(|| Register { version: expected.saturating_add(1), protector: *protector }),
+        RegisterAction::Write { expected, protector } => {
+            let next = Register { version: expected.saturating_add(1), protector: *protector };
+            (register.version == *expected).then_some(next)
+        }
         RegisterAction::Read(answer) => (register == *answer).then_some(register),
         RegisterAction::Stale { expected, refused_write } => {
             let had_effect = refused_write.is_some_and(|write| done.has(write));
-            (register.version != *expected && !had_effect).then_some(register)
+            let is_stale = register.version != *expected && !had_effect;
+            is_stale.then_some(register)
         }
         RegisterAction::Effects { some, none } => {
             let has_required = some.iter().all(|group| group.iter().any(|write| done.has(*write)));
-            (has_required && !none.iter().any(|write| done.has(*write))).then_some(register)
+            if !has_required || none.iter().any(|write| done.has(*write)) {
+                return None;
+            }
+            Some(register)
         }
     }
 }
@@ -92,33 +98,41 @@ struct OpSet {
     words: Vec<u64>,
 }
 
+/// The canonical form of an [`OpSet`].
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CompactOpSet {
+    full_words: usize,
+    other_words: Box<[u64]>,
+}
+
 impl OpSet {
     fn empty(operations: usize) -> Self {
         Self { words: vec![0; operations.div_ceil(64)] }
     }
 
-    const fn word_and_mask(index: usize) -> (usize, u64) {
-        (index / 64, 1 << (index % 64))
+    const fn mask(index: usize) -> u64 {
+        1 << (index % 64)
     }
 
     fn has(&self, index: usize) -> bool {
-        let (word, bit) = Self::word_and_mask(index);
-        self.words.get(word).is_some_and(|word| word & bit != 0)
+        self.words.get(index / 64).is_some_and(|word| word & Self::mask(index) != 0)
     }
 
     fn flip(&mut self, index: usize) {
-        let (word, bit) = Self::word_and_mask(index);
-        if let Some(word) = self.words.get_mut(word) {
-            *word ^= bit;
+        if let Some(word) = self.words.get_mut(index / 64) {
+            *word ^= Self::mask(index);
         }
     }
 
     /// Returns a compact canonical form: leading full words are replaced by their count, and
     /// trailing empty words are omitted.
-    fn compact(&self) -> (usize, Box<[u64]>) {
-        let full = self.words.iter().take_while(|word| **word == u64::MAX).count();
+    fn compact(&self) -> CompactOpSet {
+        let full_words = self.words.iter().take_while(|word| **word == u64::MAX).count();
         let end = self.words.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1);
-        (full, self.words.get(full..end).unwrap_or_default().into())
+
+        // The range is always valid, because every full word is nonzero and so lies before `end`.
+        let other_words = self.words.get(full_words..end).unwrap_or_default().into();
+        CompactOpSet { full_words, other_words }
     }
 }
 
@@ -161,32 +175,37 @@ impl EventList {
             // At equal times, invocations sort first. The two operations then overlap, which
             // permits more orders.
             moments.push(Moment { at: op.call, is_end: false, op: index });
-            moments.extend(op.end.map(|at| Moment { at, is_end: true, op: index }));
+            if let Some(end) = op.end {
+                moments.push(Moment { at: end, is_end: true, op: index });
+            }
         }
         moments.sort_unstable();
 
         let mut positions = vec![Positions { call: 0, end: None }; ops.len()];
         let mut items = vec![Item::Head];
         for Moment { is_end, op, .. } in moments {
-            let at = items.len();
+            let index = items.len();
             items.push(if is_end { Item::End } else { Item::Call(op) });
             if let Some(position) = positions.get_mut(op) {
-                if is_end { position.end = Some(at) } else { position.call = at }
+                if is_end { position.end = Some(index) } else { position.call = index }
             }
         }
 
+        // The list is circular, and index 0 is the head.
         let length = items.len();
-        let next = (0..length).map(|at| (at + 1) % length).collect();
-        let previous = (0..length).map(|at| (at + length - 1) % length).collect();
+        let next = (0..length).map(|index| (index + 1) % length).collect();
+        let previous = (0..length).map(|index| (index + length - 1) % length).collect();
         Self { items, next, previous, positions }
     }
 
-    fn after(&self, at: usize) -> usize {
-        self.next.get(at).copied().unwrap_or(0)
+    fn after(&self, index: usize) -> usize {
+        // The fallback is unreachable, because every item has a link in `next`.
+        self.next.get(index).copied().unwrap_or(0)
     }
 
-    fn before(&self, at: usize) -> usize {
-        self.previous.get(at).copied().unwrap_or(0)
+    fn before(&self, index: usize) -> usize {
+        // The fallback is unreachable, because every item has a link in `previous`.
+        self.previous.get(index).copied().unwrap_or(0)
     }
 
     fn link(&mut self, left: usize, right: usize) {
@@ -198,30 +217,34 @@ impl EventList {
         }
     }
 
-    fn take(&mut self, op: usize) {
+    /// Unlinks an operation's items. The items keep their own links, so that `put_back` can
+    /// restore them.
+    fn unlink_op(&mut self, op: usize) {
         let Some(&Positions { call, end }) = self.positions.get(op) else { return };
-        for at in [Some(call), end].into_iter().flatten() {
-            self.link(self.before(at), self.after(at));
+        for index in [Some(call), end].into_iter().flatten() {
+            self.link(self.before(index), self.after(index));
         }
     }
 
+    /// Restores the operation that was unlinked last. Its items are relinked in reverse order,
+    /// because their saved links are valid only for the list as it was when each was unlinked.
     fn put_back(&mut self, op: usize) {
         let Some(&Positions { call, end }) = self.positions.get(op) else { return };
-        for at in [end, Some(call)].into_iter().flatten() {
-            let left = self.before(at);
-            let right = self.after(at);
-            self.link(left, at);
-            self.link(at, right);
+        for index in [end, Some(call)].into_iter().flatten() {
+            let left = self.before(index);
+            let right = self.after(index);
+            self.link(left, index);
+            self.link(index, right);
         }
     }
 
     /// Returns the operations that could be linearized next.
     fn candidates(&self) -> Vec<usize> {
         let mut candidates = Vec::new();
-        let mut at = self.after(0);
-        while let Some(Item::Call(op)) = self.items.get(at) {
+        let mut index = self.after(0);
+        while let Some(Item::Call(op)) = self.items.get(index) {
             candidates.push(*op);
-            at = self.after(at);
+            index = self.after(index);
         }
         candidates
     }
@@ -234,40 +257,52 @@ struct LongestPrefix {
     next: Vec<usize>,
 }
 
+/// An operation that a search has placed, and the register before it.
+struct Choice {
+    op: usize,
+    previous_register: Register,
+}
+
 /// Searches for an order of the operations that is consistent with the register model and with real
 /// time.
 pub(crate) fn search(ops: &[Op], steps: u64) -> SearchResult {
     let mut list = EventList::new(ops);
     let mut done = OpSet::empty(ops.len());
     let mut register = Register::EMPTY;
-    let mut stack: Vec<(usize, Register)> = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut stack: Vec<Choice> = Vec::new();
+    let mut visited_states = BTreeSet::new();
     let mut furthest = LongestPrefix { placed: 0, register, next: list.candidates() };
-    let mut at = list.after(0);
+    let mut cursor = list.after(0);
 
+    // A depth-first search with backtracking. The list holds the operations that are not placed
+    // yet, and `cursor` points to the next candidate.
     for _ in 0..steps {
-        match list.items.get(at) {
-            // No completion is left, so the remaining operations may never have taken effect.
+        match list.items.get(cursor) {
+            // The cursor reached the end of the list without meeting a completion. All remaining
+            // operations therefore have an unknown outcome, and may never have taken effect.
             None | Some(Item::Head) => return SearchResult::Linearizable,
             Some(&Item::Call(op)) => {
-                let after = ops.get(op).and_then(|op| apply(&op.action, register, &done));
-                if let Some(after) = after {
+                let next_register = ops.get(op).and_then(|op| apply(&op.action, register, &done));
+                if let Some(next_register) = next_register {
+                    // If the same set of operations has led to the same register before, the search
+                    // from that state has already failed and is not repeated.
                     done.flip(op);
-                    if seen.insert((done.compact(), after)) {
-                        stack.push((op, register));
-                        register = after;
-                        list.take(op);
+                    let is_new_state = visited_states.insert((done.compact(), next_register));
+                    if is_new_state {
+                        stack.push(Choice { op, previous_register: register });
+                        register = next_register;
+                        list.unlink_op(op);
                         if stack.len() > furthest.placed {
                             furthest =
                                 LongestPrefix { placed: stack.len(), register, next: Vec::new() };
                         }
-                        at = list.after(0);
+                        cursor = list.after(0);
                         continue;
                     }
                     done.flip(op);
                 }
 
-                at = list.after(at);
+                cursor = list.after(cursor);
             }
             Some(Item::End) => {
                 if stack.len() == furthest.placed && furthest.next.is_empty() {
@@ -275,14 +310,17 @@ pub(crate) fn search(ops: &[Op], steps: u64) -> SearchResult {
                 }
 
                 // An operation completed before it could be placed, so the last choice is undone.
-                let Some((op, before)) = stack.pop() else {
+                let Some(Choice { op, previous_register }) = stack.pop() else {
                     let LongestPrefix { placed, register, next } = furthest;
                     return SearchResult::Nothing { placed, register, next };
                 };
                 list.put_back(op);
                 done.flip(op);
-                register = before;
-                at = list.after(list.positions.get(op).map_or(0, |position| position.call));
+                register = previous_register;
+
+                // The fallback is unreachable, because `positions` has an entry for every
+                // operation.
+                cursor = list.after(list.positions.get(op).map_or(0, |position| position.call));
             }
         }
     }
@@ -301,8 +339,8 @@ fn check_with(history: &History<'_>, steps: u64) -> CheckResult {
 
     let mut undecided = Vec::new();
     for volume in volumes(history) {
-        for (op, problem) in &volume.impossible {
-            result.violate([*op], problem.clone());
+        for anomaly in &volume.impossible {
+            result.violate([anomaly.op], anomaly.problem.clone());
         }
 
         result.checked = result.checked.saturating_add(volume.ops.len() as u64);
@@ -310,14 +348,15 @@ fn check_with(history: &History<'_>, steps: u64) -> CheckResult {
             SearchResult::Linearizable => {}
             SearchResult::Undecided => undecided.push(volume.id.to_string()),
             SearchResult::Nothing { placed, register, next } => {
-                let stuck: Vec<_> = next.iter().filter_map(|at| volume.ops.get(*at)).collect();
+                let stuck_ops: Vec<_> =
+                    next.iter().filter_map(|index| volume.ops.get(*index)).collect();
                 let total = volume.ops.len();
                 let id = volume.id;
                 let version = register.version;
-                let descriptions: Vec<_> = stuck.iter().map(|op| describe_op(op)).collect();
+                let descriptions: Vec<_> = stuck_ops.iter().map(|op| describe_op(op)).collect();
 
                 result.violate(
-                    stuck.iter().map(|op| op.id),
+                    stuck_ops.iter().map(|op| op.id),
                     format!(
                         "volume {id}: no order of its {total} operations explains the responses; \
                          after {placed} of them it holds version {version}, and none of these \

@@ -28,16 +28,18 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let mut not_judged = 0_u64;
     for heal in &heals {
         let until = heal.to.saturating_add(WRITE_AFTER_HEAL_TIMEOUT);
-        let next = acks.get(acks.partition_point(|at| *at < heal.to));
-        if next.is_some_and(|at| *at <= until) {
+        let next_ack = acks.get(acks.partition_point(|at| *at < heal.to));
+        if next_ack.is_some_and(|at| *at <= until) {
             result.count();
             continue;
         }
 
-        let others = windows
+        // No write was acknowledged in time. That is a violation only if no other fault was active,
+        // the harness did not stall, a write was sent, and the run lasted until the timeout.
+        let disturbed = windows
             .iter()
-            .filter(|window| window.number != heal.number && window.may_have_effect());
-        let disturbed = others.clone().any(|window| window.overlaps(heal.to, until));
+            .filter(|window| window.number != heal.number && window.may_have_effect())
+            .any(|window| window.overlaps(heal.to, until));
         let was_write_sent = history.calls.iter().any(|call| {
             matches!(call.call, Call::Escrow { .. }) && call.at >= heal.to && call.at < until
         });
@@ -68,22 +70,31 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     result
 }
 
-fn check_caught_up(history: &History<'_>, healed: Micros, result: &mut CheckResult) {
-    let before_heal = history.samples.iter().filter(|sample| sample.at <= healed);
-    let target = before_heal.filter_map(|sample| Some(sample.status.as_ref()?.applied)).max();
-    let until = healed.saturating_add(CATCH_UP_TIMEOUT);
-    let after: Vec<_> =
-        history.samples.iter().filter(|sample| sample.at > healed && sample.at <= until).collect();
+fn check_caught_up(history: &History<'_>, healed_at: Micros, result: &mut CheckResult) {
+    // A server has caught up when it reaches the highest log index that any server had applied
+    // before the last heal.
+    let target = history
+        .samples
+        .iter()
+        .filter(|sample| sample.at <= healed_at)
+        .filter_map(|sample| Some(sample.status.as_ref()?.applied))
+        .max()
+        .unwrap_or(0);
+    let until = healed_at.saturating_add(CATCH_UP_TIMEOUT);
+    let later_samples: Vec<_> = history
+        .samples
+        .iter()
+        .filter(|sample| sample.at > healed_at && sample.at <= until)
+        .collect();
 
     let mut nodes = history.final_nodes();
     if nodes.is_empty() {
         nodes = history.begin.map(|begin| begin.nodes.clone()).unwrap_or_default();
     }
-    let target = target.unwrap_or(0);
 
     for node in nodes {
         result.count();
-        let mut node_samples = after.iter().filter(|sample| sample.node == node);
+        let mut node_samples = later_samples.iter().filter(|sample| sample.node == node);
         let best =
             node_samples.clone().filter_map(|sample| Some(sample.status.as_ref()?.applied)).max();
         if best.is_some_and(|applied| applied >= target) {
@@ -105,11 +116,13 @@ fn check_caught_up(history: &History<'_>, healed: Micros, result: &mut CheckResu
 
 /// Returns the sorted acknowledgement times of all writes.
 fn acks(history: &History<'_>) -> Vec<Micros> {
-    let acks = history.calls.iter().filter_map(|call| match call.ok() {
-        Some((at, Reply::Escrow { .. })) => Some(at),
-        Some(_) | None => None,
-    });
-    let mut acks: Vec<_> = acks.collect();
+    let mut acks: Vec<_> = history
+        .calls
+        .iter()
+        .filter_map(|call| call.ok())
+        .filter(|success| matches!(success.reply, Reply::Escrow { .. }))
+        .map(|success| success.at)
+        .collect();
     acks.sort_unstable();
     acks
 }

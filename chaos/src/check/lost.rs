@@ -12,12 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 use super::deleted::deleted_keys;
-use super::index::{History, Record};
+use super::index::{History, KeyVersion, Record};
 use super::verdict::CheckResult;
 use crate::history::{Call, OpId, Outcome, Reply};
-
-/// An acknowledged version: key ID and version.
-type Key = (Uuid, u32);
 
 struct Escrowed<'a> {
     op: OpId,
@@ -37,9 +34,10 @@ impl Escrowed<'_> {
 /// The result of a search.
 struct Listing {
     op: OpId,
-    /// The search's audit record; `u64::MAX` for a refusal, which names none.
+    /// The sequence number of the search's audit record. A refusal names no record and gets
+    /// `u64::MAX`, so that it counts as later than every deletion.
     audit: u64,
-    keys: BTreeSet<Key>,
+    keys: BTreeSet<KeyVersion>,
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
@@ -47,18 +45,22 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
          deliberately deleted, and discloses the correct recovery key";
     let mut result = CheckResult::new("lost", claim, "acknowledged versions through each server");
 
-    let mut keys: BTreeMap<Key, Escrowed<'_>> = BTreeMap::new();
+    let mut keys: BTreeMap<KeyVersion, Escrowed<'_>> = BTreeMap::new();
     let from = history.final_from().unwrap_or(u64::MAX);
     let deletions = deleted_keys(history);
     for write in &history.writes {
         if let Some(ack) = write.ack.filter(|ack| ack.at < from) {
-            let deleted = deletions.get(&(write.protector, ack.version)).copied();
-            let key = Escrowed { op: ack.op, volume: write.volume, key: write.key, deleted };
-            keys.insert((write.protector, ack.version), key);
+            let key = KeyVersion { protector: write.protector, version: ack.version };
+            let deleted = deletions.get(&key).copied();
+            keys.insert(
+                key,
+                Escrowed { op: ack.op, volume: write.volume, key: write.key, deleted },
+            );
         }
     }
 
-    // The servers that were read are checked even if others were not.
+    // Do not return here: even if the final phase missed some servers, the servers that it did read
+    // are checked.
     if let Some(reason) = history.final_phase_problem() {
         result.not_checked(reason);
     }
@@ -67,10 +69,9 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         return result;
     }
 
-    let mut opened_anywhere: BTreeSet<Key> = BTreeSet::new();
+    let mut opened_anywhere: BTreeSet<KeyVersion> = BTreeSet::new();
     for node in history.final_nodes() {
-        let calls =
-            history.final_calls().filter(|(reader, _)| *reader == node).map(|(_, call)| call);
+        let calls = history.final_calls().filter(|call| call.node == Some(node));
         let reads = FinalReads::new(calls, &keys, &mut result);
         let missing = check_listed(node, &keys, &reads, &mut result);
 
@@ -98,31 +99,34 @@ struct FinalReads {
     /// The results of each search by volume.
     lists: BTreeMap<Uuid, Vec<Listing>>,
     finds: BTreeMap<Uuid, Vec<Listing>>,
-    opened: BTreeSet<Key>,
+    opened: BTreeSet<KeyVersion>,
 }
 
 impl FinalReads {
     fn new<'r, 'a: 'r>(
         calls: impl Iterator<Item = &'r Record<'a>>,
-        keys: &BTreeMap<Key, Escrowed<'_>>,
+        keys: &BTreeMap<KeyVersion, Escrowed<'_>>,
         result: &mut CheckResult,
     ) -> Self {
         let mut reads =
             Self { lists: BTreeMap::new(), finds: BTreeMap::new(), opened: BTreeSet::new() };
         for call in calls {
-            match (call.call, call.returned) {
-                (Call::Find { query, .. }, Some((_, outcome))) => {
-                    let Some(listing) = listing_of(call.op, outcome) else { continue };
-                    let volume =
-                        query.strip_prefix("volume ").and_then(|ids| ids.split(' ').nth(1));
-                    if let Some(volume) = volume.and_then(|id| id.parse().ok()) {
+            match (call.call, call.outcome()) {
+                (Call::Find { query, .. }, Some(outcome)) => {
+                    let Some(listing) = listing_from_outcome(call.op, outcome) else { continue };
+                    let volume = query
+                        .strip_prefix("volume ")
+                        .and_then(|ids| ids.split(' ').nth(1))
+                        .and_then(|id| id.parse::<Uuid>().ok());
+                    if let Some(volume) = volume {
                         reads.lists.entry(volume).or_default().push(listing);
                     } else if let Ok(protector) = query.parse() {
                         reads.finds.entry(protector).or_default().push(listing);
                     }
                 }
-                (Call::Disclose { protector, version, .. }, Some((_, outcome))) => {
-                    reads.disclosed(call.op, (*protector, *version), outcome, keys, result);
+                (Call::Disclose { protector, version, .. }, Some(outcome)) => {
+                    let key = KeyVersion { protector: *protector, version: *version };
+                    reads.check_disclosure(call.op, key, outcome, keys, result);
                 }
                 _ => {}
             }
@@ -131,16 +135,16 @@ impl FinalReads {
         reads
     }
 
-    fn disclosed(
+    fn check_disclosure(
         &mut self,
         op: OpId,
-        requested: Key,
+        requested: KeyVersion,
         outcome: &Outcome,
-        keys: &BTreeMap<Key, Escrowed<'_>>,
+        keys: &BTreeMap<KeyVersion, Escrowed<'_>>,
         result: &mut CheckResult,
     ) {
         let Some(escrowed) = keys.get(&requested) else { return };
-        let (protector, version) = requested;
+        let KeyVersion { protector, version } = requested;
 
         match outcome {
             Outcome::Ok { reply: Reply::Disclose { key, version: answered, audit, .. } } => {
@@ -174,10 +178,14 @@ impl FinalReads {
 }
 
 /// Returns what a search found. A volume or device that is unknown has no keys.
-fn listing_of(op: OpId, outcome: &Outcome) -> Option<Listing> {
+fn listing_from_outcome(op: OpId, outcome: &Outcome) -> Option<Listing> {
     match outcome {
         Outcome::Ok { reply: Reply::Find { keys, audit, .. } } => {
-            Some(Listing { op, audit: *audit, keys: keys.iter().copied().collect() })
+            let keys = keys
+                .iter()
+                .map(|&(protector, version)| KeyVersion { protector, version })
+                .collect();
+            Some(Listing { op, audit: *audit, keys })
         }
         Outcome::Refused { reason, .. }
             if matches!(reason.as_str(), "UNKNOWN_VOLUME" | "UNKNOWN_DEVICE") =>
@@ -192,7 +200,7 @@ fn listing_of(op: OpId, outcome: &Outcome) -> Option<Listing> {
 /// Returns the number of versions that were never queried.
 fn check_listed(
     node: u64,
-    keys: &BTreeMap<Key, Escrowed<'_>>,
+    keys: &BTreeMap<KeyVersion, Escrowed<'_>>,
     reads: &FinalReads,
     result: &mut CheckResult,
 ) -> u64 {
@@ -200,9 +208,14 @@ fn check_listed(
     for (key, escrowed) in keys {
         result.count();
 
-        let listings = reads.lists.get(&escrowed.volume).into_iter().chain(reads.finds.get(&key.0));
+        let listings = reads
+            .lists
+            .get(&escrowed.volume)
+            .into_iter()
+            .chain(reads.finds.get(&key.protector))
+            .flatten();
         let mut queried = false;
-        for listing in listings.flatten() {
+        for listing in listings {
             queried = true;
             let mismatch =
                 match (listing.keys.contains(key), escrowed.is_deleted_before(listing.audit)) {
@@ -211,7 +224,7 @@ fn check_listed(
                     (true, false) | (false, true) => continue,
                 };
 
-            let (protector, version) = key;
+            let KeyVersion { protector, version } = key;
             let problem = format!("version {version} of {protector} {mismatch}");
             result.violate([escrowed.op, listing.op], problem);
         }
@@ -235,7 +248,7 @@ mod tests {
 
     /// Builds a history with two versions. The final phase lists both and discloses the second on
     /// each server.
-    fn run(nodes: &[u64], keys: &[Key], opened: &Outcome) -> HistoryBuilder {
+    fn run(nodes: &[u64], keys: &[(Uuid, u32)], opened: &Outcome) -> HistoryBuilder {
         let mut builder = HistoryBuilder::new();
         builder.call(1, 2, escrow(1, 0), receipt(1, 1, 5));
         builder.call(3, 4, escrow(2, 1), receipt(2, 2, 6));
@@ -252,7 +265,7 @@ mod tests {
         builder
     }
 
-    const BOTH: [Key; 2] = [(Uuid::from_u128(0x2001), 1), (Uuid::from_u128(0x2002), 2)];
+    const BOTH: [(Uuid, u32); 2] = [(Uuid::from_u128(0x2001), 1), (Uuid::from_u128(0x2002), 2)];
 
     #[track_caller]
     fn assert_violation(builder: &HistoryBuilder, words: &str) {
@@ -299,7 +312,12 @@ mod tests {
 
     /// Builds a history whose searches have record 9, and whose audit log has an approved deletion
     /// and, as record `at`, the deletion of the key `number` in `version`.
-    fn run_with_deletion(keys: &[Key], number: u128, version: u32, at: u64) -> HistoryBuilder {
+    fn run_with_deletion(
+        keys: &[(Uuid, u32)],
+        number: u128,
+        version: u32,
+        at: u64,
+    ) -> HistoryBuilder {
         let mut builder = run(&[1, 2, 3], keys, &disclosed(2, 2, 8));
         let records = vec![
             record(1, "deletion-schedule", id(1), 0, 0),

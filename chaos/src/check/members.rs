@@ -24,19 +24,19 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let mut result = CheckResult::new("members", claim, "changes and reported memberships");
 
     let initial_nodes = history.begin.map(|begin| begin.nodes.as_slice()).unwrap_or_default();
-    let mut known: BTreeMap<u64, ExpectedRole> =
+    let mut roles: BTreeMap<u64, ExpectedRole> =
         initial_nodes.iter().map(|id| (*id, ExpectedRole::Voter)).collect();
     let mut slowest = 0;
     for event in &history.memberships {
         match event {
             Event::Change(change) => {
                 check_outcome(change, &mut result);
-                apply_change(change, &mut known);
+                apply_change(change, &mut roles);
                 if change.failed.is_none() {
                     slowest = slowest.max(change.until.saturating_sub(change.at));
                 }
             }
-            Event::Members(members) => check_membership(members, &known, &mut result),
+            Event::Members(members) => check_membership(members, &roles, &mut result),
             _ => {}
         }
     }
@@ -76,7 +76,7 @@ fn check_outcome(event: &ChangeEvent, result: &mut CheckResult) {
     }
 }
 
-fn apply_change(event: &ChangeEvent, known: &mut BTreeMap<u64, ExpectedRole>) {
+fn apply_change(event: &ChangeEvent, roles: &mut BTreeMap<u64, ExpectedRole>) {
     let (id, role) = match event.change {
         Change::AddLearner(id) => (id, ExpectedRole::Learner),
         Change::Promote(id) => (id, ExpectedRole::Voter),
@@ -84,26 +84,30 @@ fn apply_change(event: &ChangeEvent, known: &mut BTreeMap<u64, ExpectedRole>) {
         Change::Transfer(_) => return,
     };
 
-    let previous = known.get(&id).copied();
-    // A retried change may have taken effect long before, and a removed server stays removed.
-    let role = match (previous, role) {
-        (Some(ExpectedRole::Removed), _) => ExpectedRole::Removed,
-        _ if event.failed.is_some() => ExpectedRole::Indeterminate,
-        (Some(ExpectedRole::Voter), ExpectedRole::Learner) => ExpectedRole::Voter,
-        (_, role) => role,
+    // A retried change may have taken effect long before. Adding a learner therefore does not
+    // demote a voter, and no change brings back a removed server.
+    let previous = roles.get(&id).copied();
+    let role = if previous == Some(ExpectedRole::Removed) {
+        ExpectedRole::Removed
+    } else if event.failed.is_some() {
+        ExpectedRole::Indeterminate
+    } else if previous == Some(ExpectedRole::Voter) && role == ExpectedRole::Learner {
+        ExpectedRole::Voter
+    } else {
+        role
     };
-    known.insert(id, role);
+    roles.insert(id, role);
 }
 
 fn check_membership(
     members: &Members,
-    known: &BTreeMap<u64, ExpectedRole>,
+    roles: &BTreeMap<u64, ExpectedRole>,
     result: &mut CheckResult,
 ) {
     let Members { at, by, voters, learners } = members;
     let at = seconds(*at);
 
-    for (id, role) in known {
+    for (id, role) in roles {
         let votes = voters.contains(id);
         let learns = learners.contains(id);
         let holds = match role {
@@ -126,7 +130,7 @@ fn check_membership(
         });
     }
 
-    for id in voters.iter().chain(learners).filter(|id| !known.contains_key(id)) {
+    for id in voters.iter().chain(learners).filter(|id| !roles.contains_key(id)) {
         let problem =
             format!("node {id} is a member at {at:.1} s by node {by}, and was never added");
         result.violate([], problem);

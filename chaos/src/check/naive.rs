@@ -7,25 +7,29 @@ use super::linear::{Op, Register, RegisterAction};
 
 /// Returns true if a valid linearization exists.
 pub(crate) fn linearizable(ops: &[Op]) -> bool {
-    extend(ops, &mut Vec::new())
+    try_extend_order(ops, &mut Vec::new())
 }
 
-fn extend(ops: &[Op], order: &mut Vec<usize>) -> bool {
-    let left: Vec<usize> = (0..ops.len()).filter(|at| !order.contains(at)).collect();
-    if left.iter().all(|at| ops[*at].end.is_none()) {
+/// Returns true if `order` can be extended to a valid linearization.
+fn try_extend_order(ops: &[Op], order: &mut Vec<usize>) -> bool {
+    let remaining_ops: Vec<usize> = (0..ops.len()).filter(|index| !order.contains(index)).collect();
+
+    // Operations with an unknown outcome may never have taken effect, so they need not be placed.
+    if remaining_ops.iter().all(|index| ops[*index].end.is_none()) {
         return true;
     }
 
-    for next in &left {
+    for next in &remaining_ops {
         // An operation that completed before this one was invoked must come first.
-        let too_early =
-            left.iter().any(|other| ops[*other].end.is_some_and(|end| end < ops[*next].call));
+        let too_early = remaining_ops
+            .iter()
+            .any(|other| ops[*other].end.is_some_and(|end| end < ops[*next].call));
         if too_early {
             continue;
         }
 
         order.push(*next);
-        if replay(ops, order) && extend(ops, order) {
+        if replay(ops, order) && try_extend_order(ops, order) {
             return true;
         }
         order.pop();
@@ -38,11 +42,11 @@ fn extend(ops: &[Op], order: &mut Vec<usize>) -> bool {
 fn replay(ops: &[Op], order: &[usize]) -> bool {
     let mut register = Register::EMPTY;
     let mut written = BTreeSet::new();
-    order.iter().all(|at| match &ops[*at].action {
+    order.iter().all(|index| match &ops[*index].action {
         RegisterAction::Write { expected, protector } => {
             let fits = register.version == *expected;
             register = Register { version: expected + 1, protector: *protector };
-            written.insert(*at);
+            written.insert(*index);
             fits
         }
         RegisterAction::Read(answer) => *answer == register,

@@ -1,13 +1,14 @@
 //! Checks that network unlock ends with a revocation, and that each answer is audited and correct.
 //!
-//! The harness's restores and rollbacks continue from the newest log, so they excuse nothing.
+//! When the harness restores or rolls back a server, the cluster continues from the newest log. A
+//! revocation must therefore stay in force across these faults too.
 
 use std::collections::BTreeMap;
 
 use holdfast_core::domain::limits;
 
 use super::chain::longest;
-use super::index::{History, Record};
+use super::index::{History, Record, Success};
 use super::life_cycle::{RecordBounds, Searches};
 use super::verdict::CheckResult;
 use super::windows::{FaultWindow, windows};
@@ -41,27 +42,30 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         return result;
     }
 
-    let mut revoked = BTreeMap::new();
+    let mut revocations = BTreeMap::new();
     let mut answers = Vec::new();
-    let mut late = 0_u64;
-    let mut refused = 0_u64;
+    let mut late_requests = 0_u64;
+    let mut refusals = 0_u64;
     for call in &history.calls {
         let Call::Unlock { operation } = call.call else { continue };
-        if let (UnlockOperation::Revoke { binding, by }, Some((end, _))) = (operation, call.ok()) {
-            revoked.entry(binding).or_insert(AcknowledgedRevocation { end, op: call.op, by });
+        if let UnlockOperation::Revoke { binding, by } = operation
+            && let Some(success) = call.ok()
+        {
+            let revocation = AcknowledgedRevocation { end: success.at, op: call.op, by };
+            revocations.entry(binding).or_insert(revocation);
         }
 
         let UnlockOperation::Request { server, binding, expected } = operation else { continue };
-        let earlier = revoked.get(binding).filter(|revocation| revocation.end < call.at);
+        let earlier = revocations.get(binding).filter(|revocation| revocation.end < call.at);
         if let Some(AcknowledgedRevocation { op, by, .. }) = earlier {
-            late += 1;
-            refused += u64::from(call.refused().is_some());
+            late_requests += 1;
+            refusals += u64::from(call.refused().is_some());
             result.require(call.ok().is_none(), &[*op, call.op], || {
                 format!("{server} answered for binding {binding} after its revocation ({by:?})")
             });
         }
 
-        if let Some((end, Reply::UnlockAnswer { point })) = call.ok() {
+        if let Some(Success { at: end, reply: Reply::UnlockAnswer { point } }) = call.ok() {
             answers.push(Answer { call, end, binding: binding.as_str() });
             result.require(point == expected, &[call.op], || {
                 format!("{server} answered for binding {binding} with a wrong point")
@@ -75,22 +79,23 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     }
 
     result.notes.push(format!(
-        "{} answers; {late} requests after {} revocations, of which {refused} were refused",
+        "{} answers; {late_requests} requests after {} revocations, of which {refusals} were \
+         refused",
         answers.len(),
-        revoked.len()
+        revocations.len()
     ));
 
     if answers.is_empty() {
         result.not_checked("no request was answered".to_owned());
-    } else if refused == 0 {
+    } else if refusals == 0 {
         result.not_checked("no server responded to a request after a revocation".to_owned());
     }
 
     result
 }
 
-/// Checks that each answer follows a recent record of its binding. Searches date the records,
-/// because a clock fault falsifies their timestamps.
+/// Checks that each answer follows a recent audit record of its binding. A clock fault falsifies
+/// the timestamps of the records, so the age of a record is derived from the searches around it.
 fn check_records(
     history: &History<'_>,
     answers: &[Answer<'_>],
@@ -98,27 +103,31 @@ fn check_records(
     result: &mut CheckResult,
 ) {
     let mut sequences: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    for record in
-        records.iter().filter(|record| record.action == "network-unlock" && record.outcome == "ok")
-    {
-        sequences.entry(&record.binding).or_default().push(record.sequence);
+    for record in records {
+        if record.action == "network-unlock" && record.outcome == "ok" {
+            sequences.entry(&record.binding).or_default().push(record.sequence);
+        }
     }
 
     let searches = Searches::new(history);
     let faults = windows(history);
     for Answer { call, end, binding } in answers {
         let RecordBounds { before, after } =
-            searches.around(earliest_record(call.at, &faults), *end);
-        let mut candidates = sequences.get(binding).into_iter().flatten();
-        let is_covered = candidates.any(|record| before < *record && *record < after);
+            searches.record_bounds(earliest_record(call.at, &faults), *end);
+        let is_covered = sequences
+            .get(binding)
+            .into_iter()
+            .flatten()
+            .any(|record| before < *record && *record < after);
         result.require(is_covered, &[call.op], || {
             format!("an answer for binding {binding} has no audit record that covers it")
         });
     }
 }
 
-/// Returns the earliest time of a record that can cover a request. The duration of a clock fault
-/// does not count, because the state's time can stop while the wall clock is behind.
+/// Returns the earliest time at which the audit record that covers a request may have been written.
+/// The time is moved back by the duration of each clock fault in that period, because the time of
+/// the replicated state can stop while the wall clock is behind.
 fn earliest_record(request: Micros, faults: &[FaultWindow]) -> Micros {
     let mut from = request.saturating_sub(MAX_RECORD_AGE);
     for fault in faults.iter().rev().filter(|fault| fault.kind.contains("clock")) {

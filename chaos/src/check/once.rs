@@ -32,7 +32,7 @@ fn check_receipts(write: &Write<'_>, result: &mut CheckResult) {
     let Some(ack) = write.ack else { return };
 
     for call in &write.calls {
-        let Some((_, Reply::Escrow { version, position, audit, sealed_digest })) = call.ok() else {
+        let Some(Reply::Escrow { version, position, audit, sealed_digest }) = call.reply() else {
             continue;
         };
 
@@ -52,14 +52,22 @@ fn check_receipts(write: &Write<'_>, result: &mut CheckResult) {
     }
 }
 
+/// One version of a volume.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct VolumeVersion {
+    volume: Uuid,
+    version: u32,
+}
+
 /// Checks that no two requests created the same version of a volume or share an audit record.
 fn check_unique_effects(history: &History<'_>, result: &mut CheckResult) {
-    let mut versions: BTreeMap<(Uuid, u32), OpId> = BTreeMap::new();
+    let mut versions: BTreeMap<VolumeVersion, OpId> = BTreeMap::new();
     let mut audits: BTreeMap<u64, OpId> = BTreeMap::new();
     for write in &history.writes {
         let Some(ack) = write.ack else { continue };
 
-        if let Some(other) = versions.insert((write.volume, ack.version), ack.op) {
+        let version = VolumeVersion { volume: write.volume, version: ack.version };
+        if let Some(other) = versions.insert(version, ack.op) {
             let problem = format!(
                 "two requests were both acknowledged as version {} of volume {}",
                 ack.version, write.volume
@@ -74,37 +82,42 @@ fn check_unique_effects(history: &History<'_>, result: &mut CheckResult) {
 }
 
 fn check_first_disclosures(history: &History<'_>, result: &mut CheckResult) {
-    let mut first: BTreeMap<Uuid, (OpId, u32)> = BTreeMap::new();
+    let mut first_disclosures: BTreeMap<Uuid, OpId> = BTreeMap::new();
     for call in &history.calls {
-        let (Call::Disclose { request, .. }, Some((_, Reply::Disclose { version, repeated, .. }))) =
-            (call.call, call.ok())
-        else {
-            continue;
-        };
+        let Call::Disclose { request, .. } = call.call else { continue };
+        let Some(Reply::Disclose { repeated, .. }) = call.reply() else { continue };
         if *repeated {
             continue;
         }
 
         result.count();
-        if let Some((other, _)) = first.insert(*request, (call.op, *version)) {
+        if let Some(other) = first_disclosures.insert(*request, call.op) {
             let problem = format!("disclosure {request} was charged twice");
             result.violate([other, call.op], problem);
         }
     }
 }
 
+/// The action and the request ID of an audit record.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AuditedRequest<'a> {
+    action: &'a str,
+    request: &'a str,
+}
+
 /// Checks that the audit log has at most one success record for each request.
 fn check_success_records(history: &History<'_>, result: &mut CheckResult) {
     let Some(chain) = longest(history) else { return };
 
-    let mut successes: BTreeMap<(&str, &str), Vec<u64>> = BTreeMap::new();
+    let mut successes: BTreeMap<AuditedRequest<'_>, Vec<u64>> = BTreeMap::new();
     for record in chain.records {
         let counts = matches!(record.action.as_str(), "escrow" | "disclose" | "find")
             || is_life_cycle_action(&record.action);
         if record.outcome == "ok" && counts && !record.request.is_empty() {
-            let key = (record.action.as_str(), record.request.as_str());
+            let key = AuditedRequest { action: &record.action, request: &record.request };
             let sequences = successes.entry(key).or_default();
-            // A proposal of a setting is directly followed by a record of the value.
+            // Proposing a setting writes two consecutive records for one request: the proposal and
+            // the proposed value. The record of the value does not count as a second effect.
             let is_value = record.action == "change-propose"
                 && record.device.is_empty()
                 && sequences.last().is_some_and(|last| last + 1 == record.sequence);
@@ -114,10 +127,14 @@ fn check_success_records(history: &History<'_>, result: &mut CheckResult) {
         }
     }
 
-    for ((action, request), records) in &successes {
+    for (AuditedRequest { action, request }, records) in &successes {
         if let [first, second, ..] = records.as_slice() {
-            let ops = history.writes.iter().filter(|write| write.request.to_string() == **request);
-            let ops: Vec<_> = ops.flat_map(Write::ops).collect();
+            let ops: Vec<_> = history
+                .writes
+                .iter()
+                .filter(|write| write.request.to_string() == **request)
+                .flat_map(Write::ops)
+                .collect();
             let problem = format!(
                 "the {action} of request {request} took effect more than once: records {first} \
                  and {second}"

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
-use super::index::{History, Record, Write};
+use super::index::{History, Record, Refusal, Success, Write};
 use super::linear::{Op, Register, RegisterAction};
 use crate::history::{Call, Micros, OpId, Reply};
 
-/// Number of keys from which a search response may be truncated (see the API error reference).
+/// A search response with at least this many keys may be truncated (see the API error reference).
 const MAX_SEARCH_RESULTS: usize = 200;
+
+/// The version with which a disclosure requests the newest version of a key.
+const NEWEST_VERSION: u32 = 0;
 
 /// The operations on one volume.
 #[derive(Debug)]
@@ -17,7 +20,14 @@ pub(crate) struct VolumeOps {
     pub(crate) id: Uuid,
     pub(crate) ops: Vec<Op>,
     /// Anomalies that no order of operations can explain.
-    pub(crate) impossible: Vec<(OpId, String)>,
+    pub(crate) impossible: Vec<Anomaly>,
+}
+
+/// A response that is wrong in every order of operations.
+#[derive(Debug)]
+pub(crate) struct Anomaly {
+    pub(crate) op: OpId,
+    pub(crate) problem: String,
 }
 
 /// What a response shows about the writes of one volume.
@@ -54,10 +64,10 @@ pub(crate) fn volumes(history: &History<'_>) -> Vec<VolumeOps> {
     };
 
     for (index, write) in history.writes.iter().enumerate() {
-        builder.write(index, write);
+        builder.add_write(index, write);
     }
     for record in &history.calls {
-        builder.record(record);
+        builder.add_call(record);
     }
 
     builder.volumes.into_values().map(sort_by_invocation).collect()
@@ -69,12 +79,15 @@ pub(crate) fn prefix(protector: Uuid) -> String {
 }
 
 impl Builder<'_, '_> {
-    fn volume(&mut self, id: Uuid) -> &mut VolumeOps {
-        let new = || VolumeOps { id, ops: Vec::new(), impossible: Vec::new() };
-        self.volumes.entry(id).or_insert_with(new)
+    fn volume_entry(&mut self, id: Uuid) -> &mut VolumeOps {
+        self.volumes.entry(id).or_insert_with(|| VolumeOps {
+            id,
+            ops: Vec::new(),
+            impossible: Vec::new(),
+        })
     }
 
-    fn write(&mut self, index: usize, write: &Write<'_>) {
+    fn add_write(&mut self, index: usize, write: &Write<'_>) {
         self.by_protector.entry(write.protector).or_default().push(index);
         let protectors = self.by_prefix.entry(prefix(write.protector)).or_default();
         if !protectors.contains(&write.protector) {
@@ -87,14 +100,17 @@ impl Builder<'_, '_> {
             device.push(write.volume);
         }
 
-        let volume = self.volume(write.volume);
+        let volume = self.volume_entry(write.volume);
+
+        // A write whose calls were all refused cannot have taken effect, so it gets no operation.
         let mut op_index = None;
         if write.ack.is_some() || write.unknown {
             op_index = Some(volume.ops.len());
             let action =
                 RegisterAction::Write { expected: write.expected, protector: write.protector };
-            let last = write.calls.last().map_or(0, |call| call.op);
-            let (id, end) = write.ack.map_or((last, None), |ack| (ack.op, Some(ack.at)));
+            let last_op = write.calls.last().map_or(0, |call| call.op);
+            let id = write.ack.map_or(last_op, |ack| ack.op);
+            let end = write.ack.map(|ack| ack.at);
             volume.ops.push(Op { id, call: write.first, end, action });
         }
 
@@ -104,11 +120,11 @@ impl Builder<'_, '_> {
                 ack.version,
                 write.version()
             );
-            volume.impossible.push((ack.op, problem));
+            volume.impossible.push(Anomaly { op: ack.op, problem });
         }
 
         for call in &write.calls {
-            if let Some((end, "STALE_VERSION")) = call.refused() {
+            if let Some(Refusal { at: end, reason: "STALE_VERSION" }) = call.refused() {
                 let action =
                     RegisterAction::Stale { expected: write.expected, refused_write: op_index };
                 volume.ops.push(Op { id: call.op, call: call.at, end: Some(end), action });
@@ -118,30 +134,24 @@ impl Builder<'_, '_> {
         self.op_indices.push(op_index);
     }
 
-    fn record(&mut self, record: &Record<'_>) {
-        match (record.call, record.ok(), record.refused()) {
-            (Call::ReadDevice { device }, Some((end, Reply::Device { volumes, .. })), _) => {
-                self.read(record, end, *device, volumes);
+    fn add_call(&mut self, record: &Record<'_>) {
+        if let Some(success) = record.ok() {
+            self.add_success(record, success);
+        } else if let Some(refusal) = record.refused() {
+            self.add_refusal(record, refusal);
+        }
+    }
+
+    fn add_success(&mut self, record: &Record<'_>, success: Success<'_>) {
+        match (record.call, success.reply) {
+            (Call::ReadDevice { device }, Reply::Device { volumes, .. }) => {
+                self.add_read(record, success.at, *device, volumes);
             }
-            (Call::Disclose { protector, version, .. }, Some((end, reply)), _) => {
-                self.disclosed(record, end, *protector, *version, reply);
+            (Call::Disclose { protector, version, .. }, reply) => {
+                self.add_disclosure(record, success.at, *protector, *version, reply);
             }
-            (Call::Disclose { protector, version, .. }, _, Some((end, "UNKNOWN_KEY"))) => {
-                let history = self.history;
-                let indices = self.by_protector.get(protector).cloned().unwrap_or_default();
-                let is_requested = |write: &Write<'_>| *version == 0 || write.version() == *version;
-                let absent = indices
-                    .into_iter()
-                    .filter(|at| history.writes.get(*at).is_some_and(is_requested))
-                    .collect();
-                self.effects(record, end, Vec::new(), absent);
-            }
-            (Call::Find { query, .. }, Some((end, Reply::Find { keys, .. })), _) => {
-                self.found(record, end, query, keys);
-            }
-            (Call::Find { query, .. }, _, Some((end, "UNKNOWN_VOLUME" | "UNKNOWN_DEVICE"))) => {
-                let absent = self.matching_writes(query);
-                self.effects(record, end, Vec::new(), absent);
+            (Call::Find { query, .. }, Reply::Find { keys, .. }) => {
+                self.add_search(record, success.at, query, keys);
             }
             (
                 Call::Escrow { .. }
@@ -152,42 +162,66 @@ impl Builder<'_, '_> {
                 | Call::LifeCycle { .. }
                 | Call::Unlock { .. }
                 | Call::ReadDevice { .. }
-                | Call::Disclose { .. }
                 | Call::Find { .. },
-                ..,
+                _,
             ) => {}
         }
     }
 
-    fn read(
+    fn add_refusal(&mut self, record: &Record<'_>, refusal: Refusal<'_>) {
+        let absent = match (record.call, refusal.reason) {
+            (Call::Disclose { protector, version, .. }, "UNKNOWN_KEY") => {
+                let mut indices = self.by_protector.get(protector).cloned().unwrap_or_default();
+                indices.retain(|index| {
+                    self.history.writes.get(*index).is_some_and(|write| {
+                        *version == NEWEST_VERSION || write.version() == *version
+                    })
+                });
+                indices
+            }
+            (Call::Find { query, .. }, "UNKNOWN_VOLUME" | "UNKNOWN_DEVICE") => {
+                self.matching_writes(query)
+            }
+            _ => return,
+        };
+
+        self.add_effects(record, refusal.at, Vec::new(), absent);
+    }
+
+    fn add_read(
         &mut self,
         record: &Record<'_>,
         end: Micros,
         device: Uuid,
         answer: &[(Uuid, u32, Uuid)],
     ) {
-        let answer: BTreeMap<_, _> =
-            answer.iter().map(|(id, version, key)| (*id, (*version, *key))).collect();
+        let registers: BTreeMap<Uuid, Register> = answer
+            .iter()
+            .map(|&(id, version, protector)| (id, Register { version, protector }))
+            .collect();
 
         let ids = self.devices.get(&device).cloned().unwrap_or_default();
-        for (id, (version, _)) in &answer {
+        for (id, Register { version, .. }) in &registers {
             if *version > 0 && !ids.contains(id) {
                 let problem =
                     format!("volume {id} has version {version}, but nothing was escrowed for it");
-                self.volume(*id).impossible.push((record.op, problem));
+                self.volume_entry(*id).impossible.push(Anomaly { op: record.op, problem });
             }
         }
 
         for id in ids {
-            let current = answer.get(&id).filter(|(version, _)| *version > 0);
-            let (version, protector) = current.copied().unwrap_or((0, Uuid::nil()));
-            let action = RegisterAction::Read(Register { version, protector });
+            let register = registers
+                .get(&id)
+                .copied()
+                .filter(|register| register.version > 0)
+                .unwrap_or(Register::EMPTY);
+            let action = RegisterAction::Read(register);
             let op = Op { id: record.op, call: record.at, end: Some(end), action };
-            self.volume(id).ops.push(op);
+            self.volume_entry(id).ops.push(op);
         }
     }
 
-    fn disclosed(
+    fn add_disclosure(
         &mut self,
         record: &Record<'_>,
         end: Micros,
@@ -197,15 +231,19 @@ impl Builder<'_, '_> {
     ) {
         let Reply::Disclose { key, version, repeated, .. } = reply else { return };
 
-        let writes = self.by_protector.get(&protector).cloned().unwrap_or_default();
+        let indices = self.by_protector.get(&protector).cloned().unwrap_or_default();
         let history = self.history;
-        let writes: Vec<_> =
-            writes.iter().filter_map(|at| Some((*at, history.writes.get(*at)?))).collect();
+        let writes: Vec<_> = indices
+            .iter()
+            .filter_map(|index| Some((*index, history.writes.get(*index)?)))
+            .collect();
 
-        let same = writes.iter().filter(|(_, write)| write.version() == *version);
-        let matching: Vec<_> =
-            same.filter(|(_, write)| write.key == key).map(|(at, _)| *at).collect();
-        let is_wrong_version = requested != 0 && requested != *version;
+        let matching: Vec<_> = writes
+            .iter()
+            .filter(|(_, write)| write.version() == *version && write.key == key)
+            .map(|(index, _)| *index)
+            .collect();
+        let is_wrong_version = requested != NEWEST_VERSION && requested != *version;
         if matching.is_empty() || is_wrong_version {
             let problem = format!(
                 "key id {protector}: disclosed version {version} is not one that was escrowed \
@@ -213,20 +251,32 @@ impl Builder<'_, '_> {
             );
             // Use the nil volume if nothing was escrowed under this key ID.
             let volume = writes.first().map_or(Uuid::nil(), |(_, write)| write.volume);
-            self.volume(volume).impossible.push((record.op, problem));
+            self.volume_entry(volume).impossible.push(Anomaly { op: record.op, problem });
         } else {
-            let newer = writes.iter().filter(|(_, write)| write.version() > *version);
-            // A retry returns the version that was the newest at the first attempt.
-            let wants_newest = requested == 0 && !repeated;
-            let absent = newer.map(|(at, _)| *at).filter(|_| wants_newest).collect();
-            self.effects(record, end, vec![matching], absent);
+            // If the newest version was requested, no later version had been written yet. This does
+            // not hold for a retry, which returns the version that was the newest at the first
+            // attempt.
+            let wants_newest = requested == NEWEST_VERSION && !repeated;
+            let absent = if wants_newest {
+                writes
+                    .iter()
+                    .filter(|(_, write)| write.version() > *version)
+                    .map(|(index, _)| *index)
+                    .collect()
+            } else {
+                Vec::new()
+            };
+            self.add_effects(record, end, vec![matching], absent);
         }
     }
 
     /// Returns the indices of the writes that a query matches.
     fn matching_writes(&self, query: &str) -> Vec<usize> {
-        let parsed = query.strip_prefix("volume ").and_then(|ids| ids.split(' ').nth(1));
-        if let Some(volume) = parsed.and_then(|id| id.parse::<Uuid>().ok()) {
+        let volume = query
+            .strip_prefix("volume ")
+            .and_then(|ids| ids.split(' ').nth(1))
+            .and_then(|id| id.parse::<Uuid>().ok());
+        if let Some(volume) = volume {
             return self.by_volume.get(&volume).cloned().unwrap_or_default();
         }
 
@@ -234,42 +284,56 @@ impl Builder<'_, '_> {
             Ok(protector) => vec![protector],
             Err(_) => self.by_prefix.get(query).cloned().unwrap_or_default(),
         };
-        let writes = protectors.iter().filter_map(|protector| self.by_protector.get(protector));
-        writes.flatten().copied().collect()
+        protectors
+            .iter()
+            .filter_map(|protector| self.by_protector.get(protector))
+            .flatten()
+            .copied()
+            .collect()
     }
 
-    fn found(&mut self, record: &Record<'_>, end: Micros, query: &str, keys: &[(Uuid, u32)]) {
+    fn add_search(&mut self, record: &Record<'_>, end: Micros, query: &str, keys: &[(Uuid, u32)]) {
         let history = self.history;
-        let queried = self.matching_writes(query);
-        let queried: Vec<_> =
-            queried.iter().filter_map(|at| Some((*at, history.writes.get(*at)?))).collect();
+        let writes: Vec<_> = self
+            .matching_writes(query)
+            .into_iter()
+            .filter_map(|index| Some((index, history.writes.get(index)?)))
+            .collect();
 
         let mut present = Vec::new();
-        for key in keys {
-            let matching =
-                queried.iter().filter(|(_, write)| (write.protector, write.version()) == *key);
-            let matching: Vec<_> = matching.map(|(at, _)| *at).collect();
+        for &(protector, version) in keys {
+            let matching: Vec<_> = writes
+                .iter()
+                .filter(|(_, write)| write.protector == protector && write.version() == version)
+                .map(|(index, _)| *index)
+                .collect();
             if matching.is_empty() {
                 let problem =
-                    format!("lists version {} of {}, which was never escrowed", key.1, key.0);
-                let volume = queried.first().map_or(Uuid::nil(), |(_, write)| write.volume);
-                self.volume(volume).impossible.push((record.op, problem));
+                    format!("lists version {version} of {protector}, which was never escrowed");
+                let volume = writes.first().map_or(Uuid::nil(), |(_, write)| write.volume);
+                self.volume_entry(volume).impossible.push(Anomaly { op: record.op, problem });
             } else {
                 present.push(matching);
             }
         }
 
+        // A truncated response does not show that the unlisted writes had not taken effect.
         let is_complete = keys.len() < MAX_SEARCH_RESULTS;
-        let lacking = queried.iter().filter(|(_, write)| {
-            is_complete && !keys.contains(&(write.protector, write.version()))
-        });
-        let absent = lacking.map(|(at, _)| *at).collect();
-        self.effects(record, end, present, absent);
+        let absent = if is_complete {
+            writes
+                .iter()
+                .filter(|(_, write)| !keys.contains(&(write.protector, write.version())))
+                .map(|(index, _)| *index)
+                .collect()
+        } else {
+            Vec::new()
+        };
+        self.add_effects(record, end, present, absent);
     }
 
     /// Adds an operation to each volume that a response constrains. Constraints that follow from
     /// real time alone are omitted.
-    fn effects(
+    fn add_effects(
         &mut self,
         record: &Record<'_>,
         end: Micros,
@@ -280,22 +344,25 @@ impl Builder<'_, '_> {
         let mut by_volume: BTreeMap<Uuid, Constraints> = BTreeMap::new();
 
         for group in present {
-            let known = group.iter().filter_map(|at| history.writes.get(*at));
-            let Some(first) = known.clone().next() else { continue };
-            let mut acks = known.filter_map(|write| write.ack);
-            if acks.any(|ack| ack.at < record.at) {
+            let writes = group.iter().filter_map(|index| history.writes.get(*index));
+            let Some(first) = writes.clone().next() else { continue };
+
+            // A write that was acknowledged before this call began precedes the call in every
+            // order.
+            if writes.filter_map(|write| write.ack).any(|ack| ack.at < record.at) {
                 continue;
             }
 
-            let places = group.iter().filter_map(|at| *self.op_indices.get(*at)?).collect();
+            let places = group.iter().filter_map(|index| *self.op_indices.get(*index)?).collect();
             by_volume.entry(first.volume).or_default().present.push(places);
         }
 
-        for at in absent {
-            let Some(write) = history.writes.get(at).filter(|write| write.first <= end) else {
+        for index in absent {
+            // A write that was first invoked after this call ended follows the call in every order.
+            let Some(write) = history.writes.get(index).filter(|write| write.first <= end) else {
                 continue;
             };
-            if let Some(Some(place)) = self.op_indices.get(at) {
+            if let Some(Some(place)) = self.op_indices.get(index) {
                 by_volume.entry(write.volume).or_default().absent.push(*place);
             }
         }
@@ -303,32 +370,37 @@ impl Builder<'_, '_> {
         for (id, Constraints { present, absent }) in by_volume {
             let action = RegisterAction::Effects { some: present, none: absent };
             let op = Op { id: record.op, call: record.at, end: Some(end), action };
-            self.volume(id).ops.push(op);
+            self.volume_entry(id).ops.push(op);
         }
     }
 }
 
 /// Sorts the operations by invocation time, which keeps the search's bit sets compact.
 fn sort_by_invocation(mut volume: VolumeOps) -> VolumeOps {
+    // Actions refer to writes by index, so these indices must be renumbered. Both sorts in this
+    // function are stable and use the same key, so they produce the same order.
     let mut order: Vec<usize> = (0..volume.ops.len()).collect();
-    order.sort_by_key(|at| volume.ops.get(*at).map(|op| op.call));
+    order.sort_by_key(|index| volume.ops.get(*index).map(|op| op.call));
 
-    let mut moved = vec![0; order.len()];
+    let mut new_indices = vec![0; order.len()];
     for (new, old) in order.iter().enumerate() {
-        if let Some(place) = moved.get_mut(*old) {
+        if let Some(place) = new_indices.get_mut(*old) {
             *place = new;
         }
     }
 
-    let renamed = |at: &mut usize| *at = moved.get(*at).copied().unwrap_or(*at);
+    // The fallback is unreachable, because `new_indices` has an entry for every operation.
+    let renumber = |index: &mut usize| *index = new_indices.get(*index).copied().unwrap_or(*index);
     for op in &mut volume.ops {
         match &mut op.action {
             RegisterAction::Stale { refused_write, .. } => {
-                refused_write.iter_mut().for_each(renamed)
+                if let Some(index) = refused_write {
+                    renumber(index);
+                }
             }
             RegisterAction::Effects { some, none } => {
-                some.iter_mut().flatten().for_each(renamed);
-                none.iter_mut().for_each(renamed);
+                some.iter_mut().flatten().for_each(renumber);
+                none.iter_mut().for_each(renumber);
             }
             RegisterAction::Write { .. } | RegisterAction::Read(_) => {}
         }

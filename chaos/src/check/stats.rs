@@ -14,7 +14,7 @@ pub const KINDS: [&str; 8] =
     ["escrow", "find", "disclose", "report", "read", "audit", "life cycle", "network unlock"];
 
 /// Returns the index of a call's kind in [`KINDS`].
-pub(crate) const fn kind(call: &Call) -> usize {
+pub(crate) const fn kind_index(call: &Call) -> usize {
     match call {
         Call::Escrow { .. } => 0,
         Call::Find { .. } => 1,
@@ -66,13 +66,18 @@ pub struct Distribution {
 }
 
 impl Distribution {
-    fn of(mut times: Vec<Micros>) -> Self {
+    fn from_durations(mut times: Vec<Micros>) -> Self {
         times.sort_unstable();
-        let at = |per_mille: usize| {
+        let duration_at_per_mille = |per_mille: usize| {
             let last = times.len().saturating_sub(1);
             times.get(last.saturating_mul(per_mille) / 1000).copied().unwrap_or(0)
         };
-        Self { count: times.len() as u64, p50: at(500), p99: at(990), max: at(1000) }
+        Self {
+            count: times.len() as u64,
+            p50: duration_at_per_mille(500),
+            p99: duration_at_per_mille(990),
+            max: duration_at_per_mille(1000),
+        }
     }
 }
 
@@ -125,13 +130,13 @@ pub struct RunStats {
 /// Maximum number of gaps and of pauses in the report.
 const MAX_REPORTED_GAPS: usize = 20;
 
-pub(crate) fn figures(history: &History<'_>) -> RunStats {
+pub(crate) fn compute_figures(history: &History<'_>) -> RunStats {
     let faults = windows(history);
     let mut figures = RunStats {
         length: history.last,
-        phases: history.phases.iter().map(|(at, name)| (*at, (*name).to_owned())).collect(),
-        pauses: pauses(history),
-        latency: latency(history, &faults),
+        phases: history.phases.iter().map(|phase| (phase.at, phase.name.to_owned())).collect(),
+        pauses: longest_pauses(history),
+        latency: compute_latencies(history, &faults),
         ..RunStats::default()
     };
 
@@ -139,10 +144,10 @@ pub(crate) fn figures(history: &History<'_>) -> RunStats {
     // Limit the allocation in case the history contains a bogus timestamp.
     figures.seconds = vec![SecondCounts::default(); seconds.min(200_000)];
     for call in &history.calls {
-        count(call, &mut figures);
+        count_call(call, &mut figures);
     }
 
-    let acks = acknowledged(history);
+    let acks = ack_times(history);
     let mut write_gaps: BTreeMap<String, Vec<Micros>> = BTreeMap::new();
     for fault in &faults {
         let count = figures.counts.entry(fault.kind.clone()).or_default();
@@ -153,20 +158,25 @@ pub(crate) fn figures(history: &History<'_>) -> RunStats {
             _ => count.indeterminate = count.indeterminate.saturating_add(1),
         }
         if fault.installed() {
-            let gap = write_gap(&acks, fault);
+            let gap = longest_write_gap(&acks, fault);
             write_gaps.entry(fault.kind.clone()).or_default().push(gap);
         }
     }
 
     figures.gaps = gaps(history);
     for (kind, count) in &mut figures.counts {
-        let longest = |class| {
-            let gaps = figures.gaps.iter().filter(|gap| gap.kind == *kind && gap.what == class);
-            gaps.map(Gap::length).max()
+        let longest_gap_of = |class| {
+            figures
+                .gaps
+                .iter()
+                .filter(|gap| gap.kind == *kind && gap.what == class)
+                .map(Gap::length)
+                .max()
         };
-        count.escrow = longest("escrow");
-        count.disclose = longest("disclose");
-        count.write_gaps = Distribution::of(write_gaps.remove(kind).unwrap_or_default());
+        count.escrow = longest_gap_of("escrow");
+        count.disclose = longest_gap_of("disclose");
+        count.write_gaps =
+            Distribution::from_durations(write_gaps.remove(kind).unwrap_or_default());
     }
 
     figures.gaps.sort_by_key(|gap| std::cmp::Reverse(gap.length()));
@@ -175,28 +185,24 @@ pub(crate) fn figures(history: &History<'_>) -> RunStats {
     figures
 }
 
-fn count(call: &Record<'_>, figures: &mut RunStats) {
-    let at = call.returned.map_or(call.at, |(at, _)| at) / 1_000_000;
-    let second = usize::try_from(at).ok().and_then(|at| figures.seconds.get_mut(at));
-    let add = |number: Option<&mut u32>| {
-        if let Some(number) = number {
-            *number = number.saturating_add(1);
-        }
-    };
+fn count_call(call: &Record<'_>, figures: &mut RunStats) {
+    let second = call.returned.map_or(call.at, |completion| completion.at) / 1_000_000;
+    let counts = usize::try_from(second).ok().and_then(|index| figures.seconds.get_mut(index));
 
-    let outcome = match call.returned {
-        Some((_, Outcome::Ok { .. })) => {
-            add(second.and_then(|second| second.ok.get_mut(kind(call.call))));
+    // The index of the outcome's counter in `RunStats::outcomes`.
+    let outcome = match call.outcome() {
+        Some(Outcome::Ok { .. }) => {
+            increment(counts.and_then(|counts| counts.ok.get_mut(kind_index(call.call))));
             0
         }
-        Some((_, Outcome::Refused { reason, .. })) => {
-            add(second.map(|second| &mut second.refused));
+        Some(Outcome::Refused { reason, .. }) => {
+            increment(counts.map(|counts| &mut counts.refused));
             let count = figures.refusals.entry(reason.clone()).or_default();
             *count = count.saturating_add(1);
             1
         }
-        Some((_, Outcome::Unknown { .. })) | None => {
-            add(second.map(|second| &mut second.unknown));
+        Some(Outcome::Unknown { .. }) | None => {
+            increment(counts.map(|counts| &mut counts.unknown));
             2
         }
     };
@@ -206,7 +212,14 @@ fn count(call: &Record<'_>, figures: &mut RunStats) {
     }
 }
 
-fn latency(history: &History<'_>, faults: &[FaultWindow]) -> Vec<Latency> {
+/// Increments a counter of the timeline, unless its second lies beyond the timeline.
+fn increment(counter: Option<&mut u32>) {
+    if let Some(counter) = counter {
+        *counter = counter.saturating_add(1);
+    }
+}
+
+fn compute_latencies(history: &History<'_>, faults: &[FaultWindow]) -> Vec<Latency> {
     let first = faults.iter().map(|fault| fault.from).min().unwrap_or(history.last);
     let last = faults.iter().map(|fault| fault.to).max().unwrap_or(history.last);
     let end = history.final_from().unwrap_or(history.last);
@@ -215,10 +228,14 @@ fn latency(history: &History<'_>, faults: &[FaultWindow]) -> Vec<Latency> {
     let mut latencies = Vec::new();
     for (part, from, to) in parts {
         for class in ["escrow", "all"] {
-            let calls = history.calls.iter().filter(|call| call.at >= from && call.at < to);
-            let calls = calls.filter(|call| class == "all" || kind(call.call) == 0);
-            let times = calls.filter_map(|call| Some(call.ok()?.0.saturating_sub(call.at)));
-            let Distribution { count, p50, p99, max } = Distribution::of(times.collect());
+            let times = history
+                .calls
+                .iter()
+                .filter(|call| call.at >= from && call.at < to)
+                .filter(|call| class == "all" || matches!(call.call, Call::Escrow { .. }))
+                .filter_map(|call| Some(call.ok()?.at.saturating_sub(call.at)))
+                .collect();
+            let Distribution { count, p50, p99, max } = Distribution::from_durations(times);
             latencies.push(Latency { part, what: class, count, p50, p99, max });
         }
     }
@@ -227,26 +244,36 @@ fn latency(history: &History<'_>, faults: &[FaultWindow]) -> Vec<Latency> {
 }
 
 /// Returns the sorted acknowledgement times of the escrows before the final phase.
-fn acknowledged(history: &History<'_>) -> Vec<Micros> {
+fn ack_times(history: &History<'_>) -> Vec<Micros> {
     let end = history.final_from().unwrap_or(history.last);
-    let escrows = history.calls.iter().filter(|call| kind(call.call) == 0);
-    let mut acks: Vec<_> = escrows.filter_map(|call| Some(call.ok()?.0)).collect();
-    acks.retain(|at| *at <= end);
+    let mut acks: Vec<_> = history
+        .calls
+        .iter()
+        .filter(|call| matches!(call.call, Call::Escrow { .. }))
+        .filter_map(|call| Some(call.ok()?.at))
+        .filter(|time| *time <= end)
+        .collect();
     acks.sort_unstable();
     acks
 }
 
 /// Returns the longest interval between consecutive `acks` that overlaps the fault.
-fn write_gap(acks: &[Micros], fault: &FaultWindow) -> Micros {
-    let before = acks.partition_point(|at| *at <= fault.from).saturating_sub(1);
-    let after = acks.partition_point(|at| *at < fault.to).saturating_add(1);
-    let during = acks.get(before..after.min(acks.len())).unwrap_or_default();
-    let pairs = during.iter().zip(during.iter().skip(1));
-    pairs.map(|(from, to)| to.saturating_sub(*from)).max().unwrap_or(0)
+fn longest_write_gap(acks: &[Micros], fault: &FaultWindow) -> Micros {
+    // Include the last acknowledgement before the fault and the first one after it, because the
+    // intervals at both ends overlap the fault too.
+    let start = acks.partition_point(|at| *at <= fault.from).saturating_sub(1);
+    let end = acks.partition_point(|at| *at < fault.to).saturating_add(1);
+    let during = acks.get(start..end.min(acks.len())).unwrap_or_default();
+    during
+        .iter()
+        .zip(during.iter().skip(1))
+        .map(|(from, to)| to.saturating_sub(*from))
+        .max()
+        .unwrap_or(0)
 }
 
-fn pauses(history: &History<'_>) -> Vec<(Micros, Micros)> {
-    let acks = acknowledged(history);
+fn longest_pauses(history: &History<'_>) -> Vec<(Micros, Micros)> {
+    let acks = ack_times(history);
     let mut pauses: Vec<_> =
         acks.iter().zip(acks.iter().skip(1)).map(|(from, to)| (*from, *to)).collect();
     pauses.sort_by_key(|(from, to)| std::cmp::Reverse(to.saturating_sub(*from)));
@@ -276,7 +303,7 @@ mod tests {
         builder.fault(2, "kill-leader", &[2], 9_100_000, 9_200_000);
         builder.fault(3, "kill-all", &[1, 2, 3], 5_500_000, 8_000_000);
 
-        let figures = figures(&History::new(&builder.events));
+        let figures = compute_figures(&History::new(&builder.events));
 
         let gaps = |kind: &str| figures.counts[kind].write_gaps;
         let spread = |count, p50, p99, max| Distribution { count, p50, p99, max };
@@ -297,7 +324,7 @@ mod tests {
         }
         builder.fault(31, "transfer", &[1], 310_050_000, 310_200_000);
 
-        let figures = figures(&History::new(&builder.events));
+        let figures = compute_figures(&History::new(&builder.events));
 
         assert_eq!(figures.gaps.len(), MAX_REPORTED_GAPS);
         assert!(figures.gaps.iter().all(|gap| gap.kind != "transfer"));

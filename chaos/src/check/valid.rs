@@ -36,10 +36,10 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     }
 
     let windows = windows(history);
-    let chosen = history.begin.map(|begin| begin.faults.as_slice()).unwrap_or_default();
-    for kind in chosen {
-        let seen = windows.iter().any(|window| window.kind == *kind && window.installed());
-        result.require(seen, &[], || format!("the chosen fault {kind} never took effect"));
+    let chosen_kinds = history.begin.map(|begin| begin.faults.as_slice()).unwrap_or_default();
+    for kind in chosen_kinds {
+        let took_effect = windows.iter().any(|window| window.kind == *kind && window.installed());
+        result.require(took_effect, &[], || format!("the chosen fault {kind} never took effect"));
     }
 
     check_load(history, windows.first().map(|window| window.from), &mut result);
@@ -48,9 +48,9 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
 
 fn check_load(history: &History<'_>, first_fault: Option<Micros>, result: &mut CheckResult) {
     let end = first_fault.or_else(|| history.final_from()).unwrap_or(history.last);
-    let mut answers = history.calls.iter().filter_map(|call| Some(call.ok()?.0));
-    let answered = answers.clone().filter(|at| *at < end).count();
-    let from = answers.by_ref().min().unwrap_or(end).min(end);
+    let answers = history.calls.iter().filter_map(|call| Some(call.ok()?.at));
+    let answer_count = answers.clone().filter(|at| *at < end).count();
+    let from = answers.min().unwrap_or(end).min(end);
     let time = end.saturating_sub(from);
     if time < MIN_LOAD_WINDOW {
         result.require(false, &[], || {
@@ -59,7 +59,7 @@ fn check_load(history: &History<'_>, first_fault: Option<Micros>, result: &mut C
         return;
     }
 
-    let rate = f64::from(u32::try_from(answered).unwrap_or(u32::MAX)) / seconds(time);
+    let rate = f64::from(u32::try_from(answer_count).unwrap_or(u32::MAX)) / seconds(time);
     result.notes.push(format!("{rate:.0} acknowledged operations a second before the first fault"));
     result.require(rate >= MIN_OPS_PER_SECOND, &[], || {
         format!(

@@ -162,11 +162,13 @@ impl Verdict {
             };
 
             judgement = judgement.max(severity);
+
+            // The key sorts the most severe reasons first.
             reasons.insert((std::cmp::Reverse(severity), result.name), reason);
         }
 
-        let reasons = reasons.into_iter();
-        let reasons = reasons.map(|((_, name), reason)| format!("{name}: {reason}")).collect();
+        let reasons =
+            reasons.into_iter().map(|((_, name), reason)| format!("{name}: {reason}")).collect();
         Self { judgement, reasons, begin: begin.cloned(), results, figures }
     }
 
@@ -182,7 +184,10 @@ impl Verdict {
 
     /// Returns the names of the checkers that found a violation.
     pub fn violated(&self) -> Vec<&'static str> {
-        let violated = self.results.iter().filter(|result| result.status == Status::Violated);
-        violated.map(|result| result.name).collect()
+        self.results
+            .iter()
+            .filter(|result| result.status == Status::Violated)
+            .map(|result| result.name)
+            .collect()
     }
 }

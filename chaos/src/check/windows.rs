@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::index::History;
-use crate::history::{Effect, FaultEvent, FaultStep, Micros};
+use crate::history::{Effect, FaultStep, Micros};
 
 /// The interval from a fault's injection to its heal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -47,21 +47,17 @@ const INSTALLED: &str = "installed";
 const SKIPPED: &str = "skipped";
 const INDETERMINATE: &str = "indeterminate";
 
-fn effect(fault: &FaultEvent) -> (&'static str, String) {
-    match &fault.effect {
-        Effect::Installed { seen } => (INSTALLED, seen.clone()),
-        Effect::Skipped { why: reason } => (SKIPPED, reason.clone()),
-        Effect::Indeterminate { why: reason } => (INDETERMINATE, reason.clone()),
-    }
-}
-
 /// Returns all fault windows in order of their start.
 pub(crate) fn windows(history: &History<'_>) -> Vec<FaultWindow> {
     let mut windows: BTreeMap<u64, FaultWindow> = BTreeMap::new();
     for fault in &history.faults {
         match fault.step {
             FaultStep::Install => {
-                let (effect, detail) = effect(fault);
+                let (effect, detail) = match &fault.effect {
+                    Effect::Installed { seen } => (INSTALLED, seen.clone()),
+                    Effect::Skipped { why } => (SKIPPED, why.clone()),
+                    Effect::Indeterminate { why } => (INDETERMINATE, why.clone()),
+                };
                 let window = FaultWindow {
                     number: fault.number,
                     kind: fault.kind.clone(),

@@ -9,15 +9,16 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
-use super::index::{History, Record};
+use super::index::{Ack, History, Record, Success};
 use super::verdict::CheckResult;
 use crate::history::{Call, Micros, OpId, Position, Reply};
 
 /// An acknowledged log entry.
 struct Entry {
     op: OpId,
-    /// Time of the first invocation. `to` is the time of the first acknowledgement.
+    /// Time of the first invocation.
     from: Micros,
+    /// Time of the first acknowledgement.
     to: Micros,
     position: Position,
 }
@@ -26,9 +27,9 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let claim = "log positions follow real time, and reads see every entry before their index";
     let mut result = CheckResult::new("witness", claim, "log positions");
 
-    let entries = entries(history);
+    let entries = acknowledged_entries(history);
     check_unique_positions(&entries, &mut result);
-    let reads = reads(history);
+    let reads = linearizable_reads(history);
     check_real_time_order(&entries, &reads, &mut result);
     check_read_contents(history, &mut result);
 
@@ -40,15 +41,16 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
 
 /// Returns every acknowledged write, search and disclosure. Searches and disclosures are log
 /// entries too.
-fn entries(history: &History<'_>) -> Vec<Entry> {
+fn acknowledged_entries(history: &History<'_>) -> Vec<Entry> {
     let writes = history.writes.iter().filter_map(|write| {
         let ack = write.ack?;
         Some(Entry { op: ack.op, from: write.first, to: ack.at, position: ack.position })
     });
     let others = history.calls.iter().filter_map(|call| match call.ok() {
-        Some((to, Reply::Find { position, .. } | Reply::Disclose { position, .. })) => {
-            Some(Entry { op: call.op, from: call.at, to, position: *position })
-        }
+        Some(Success {
+            at,
+            reply: Reply::Find { position, .. } | Reply::Disclose { position, .. },
+        }) => Some(Entry { op: call.op, from: call.at, to: at, position: *position }),
         Some(_) | None => None,
     });
     writes.chain(others).collect()
@@ -58,10 +60,10 @@ fn check_unique_positions(entries: &[Entry], result: &mut CheckResult) {
     let mut by_index: BTreeMap<u64, &Entry> = BTreeMap::new();
     for entry in entries {
         let index = entry.position.index;
-        let known = by_index.insert(index, entry);
+        let other = by_index.insert(index, entry);
         result.count();
-        if let Some(known) = known {
-            result.violate([known.op, entry.op], format!("two entries lie at log index {index}"));
+        if let Some(other) = other {
+            result.violate([other.op, entry.op], format!("two entries lie at log index {index}"));
         }
     }
 
@@ -87,17 +89,23 @@ struct Read {
     index: u64,
 }
 
-fn reads(history: &History<'_>) -> Vec<Read> {
-    let reads = history.calls.iter().filter_map(|call| {
-        let index = match (call.call, call.ok()?.1) {
-            (Call::ReadDevice { .. }, Reply::Device { index, .. })
-            | (_, Reply::AuditHead { index, .. }) => *index,
-            _ => return None,
+fn linearizable_reads(history: &History<'_>) -> Vec<Read> {
+    let mut reads = Vec::new();
+    for call in &history.calls {
+        let index = match (call.call, call.reply()) {
+            (Call::ReadDevice { .. }, Some(Reply::Device { index, .. }))
+            | (_, Some(Reply::AuditHead { index, .. })) => *index,
+            _ => continue,
         };
-        // The response for an unknown device has no index.
-        (index > 0).then_some(Read { op: call.op, from: call.at, index })
-    });
-    reads.collect()
+
+        // The response for an unknown device carries no read index, which is recorded as 0.
+        let has_read_index = index > 0;
+        if has_read_index {
+            reads.push(Read { op: call.op, from: call.at, index });
+        }
+    }
+
+    reads
 }
 
 enum Moment<'m> {
@@ -105,6 +113,8 @@ enum Moment<'m> {
     Acknowledged(&'m Entry),
 }
 
+/// Checks that each operation has a higher log index than every entry that was acknowledged before
+/// the operation was invoked.
 fn check_real_time_order(entries: &[Entry], reads: &[Read], result: &mut CheckResult) {
     let mut moments = Vec::new();
     for entry in entries {
@@ -112,29 +122,30 @@ fn check_real_time_order(entries: &[Entry], reads: &[Read], result: &mut CheckRe
         moments.push((entry.to, Moment::Acknowledged(entry)));
     }
     for read in reads {
-        // A read at exactly the acknowledged index sees that entry.
+        // A read sees the entry at its read index, so it is ordered like an entry at the next
+        // index.
         moments.push((read.from, Moment::Invoked(read.op, read.index.saturating_add(1))));
     }
-    // At equal times, invocations sort first.
+    // At equal times, invocations sort first, so that the two operations count as concurrent.
     moments.sort_by_key(|(at, moment)| (*at, matches!(moment, Moment::Acknowledged(_))));
 
     let mut highest: Option<&Entry> = None;
     for (_, moment) in moments {
         match moment {
             Moment::Acknowledged(entry) => {
-                if highest.is_none_or(|known| known.position.index < entry.position.index) {
+                if highest.is_none_or(|highest| highest.position.index < entry.position.index) {
                     highest = Some(entry);
                 }
             }
             Moment::Invoked(op, index) => {
                 result.count();
-                if let Some(known) = highest.filter(|known| known.position.index >= index) {
+                if let Some(earlier) = highest.filter(|earlier| earlier.position.index >= index) {
                     let problem = format!(
                         "call {op} was sent after call {} had been acknowledged at log index {}, \
                          but its own log position is earlier",
-                        known.op, known.position.index
+                        earlier.op, earlier.position.index
                     );
-                    result.violate([known.op, op], problem);
+                    result.violate([earlier.op, op], problem);
                 }
             }
         }
@@ -153,40 +164,42 @@ type Versions = BTreeMap<Uuid, BTreeMap<u64, AcknowledgedVersion>>;
 fn check_read_contents(history: &History<'_>, result: &mut CheckResult) {
     let mut volumes: Versions = BTreeMap::new();
     let mut devices: BTreeMap<Uuid, Vec<Uuid>> = BTreeMap::new();
-    let mut keys: BTreeMap<Uuid, BTreeMap<u32, (u64, OpId)>> = BTreeMap::new();
+    let mut keys: BTreeMap<Uuid, BTreeMap<u32, Ack>> = BTreeMap::new();
     for write in &history.writes {
         let Some(ack) = write.ack else { continue };
 
-        let known = volumes.entry(write.volume).or_default();
-        if known.is_empty() {
+        let versions = volumes.entry(write.volume).or_default();
+        if versions.is_empty() {
             devices.entry(write.device).or_default().push(write.volume);
         }
-        known.insert(ack.position.index, AcknowledgedVersion { version: ack.version, op: ack.op });
+        versions
+            .insert(ack.position.index, AcknowledgedVersion { version: ack.version, op: ack.op });
 
-        let versions = keys.entry(write.protector).or_default();
-        versions.insert(ack.version, (ack.position.index, ack.op));
+        keys.entry(write.protector).or_default().insert(ack.version, ack);
     }
 
     for call in &history.calls {
-        match (call.call, call.ok()) {
+        match (call.call, call.reply()) {
             (
                 Call::ReadDevice { device } | Call::ReadDeviceStale { device },
-                Some((_, Reply::Device { volumes: answer, index, .. })),
+                Some(Reply::Device { volumes: answer, index, .. }),
             ) if *index > 0 => {
                 let ids = devices.get(device).map(Vec::as_slice).unwrap_or_default();
                 check_read(call, answer, *index, ids, &volumes, result);
             }
-            (Call::Find { .. }, Some((_, Reply::Find { keys: answer, position, .. }))) => {
+            (Call::Find { .. }, Some(Reply::Find { keys: answer, position, .. })) => {
                 for (protector, version) in answer {
-                    let known = keys.get(protector).and_then(|versions| versions.get(version));
+                    let ack = keys.get(protector).and_then(|versions| versions.get(version));
                     result.count();
-                    if let Some((index, op)) = known.filter(|(index, _)| *index > position.index) {
+                    if let Some(ack) = ack
+                        && ack.position.index > position.index
+                    {
                         let problem = format!(
                             "a search at log index {} knows version {version} of {protector}, \
-                             which lies at {index}",
-                            position.index
+                             which lies at {}",
+                            position.index, ack.position.index
                         );
-                        result.violate([*op, call.op], problem);
+                        result.violate([ack.op, call.op], problem);
                     }
                 }
             }
@@ -205,23 +218,24 @@ fn check_read(
 ) {
     for id in ids {
         let Some(versions) = volumes.get(id) else { continue };
-        let answered =
+        let read_version =
             answer.iter().find(|(volume, ..)| volume == id).map_or(0, |(_, version, _)| *version);
 
         result.count();
-        // Unacknowledged writes may lie in between, so the response may be newer than the last
-        // acknowledged version.
-        let before = versions.range(..=index).next_back();
-        let missed = before.filter(|(_, known)| known.version > answered);
-        if let Some((at, AcknowledgedVersion { version, op })) = missed {
+        // The read must return at least the last version that was acknowledged at or before its
+        // read index. It may return a newer version, which an unacknowledged write created.
+        let last_acknowledged = versions.range(..=index).next_back();
+        if let Some((at, AcknowledgedVersion { version, op })) = last_acknowledged
+            && *version > read_version
+        {
             let problem = format!(
-                "a read at log index {index} finds version {answered} of volume {id}, but version \
-                 {version} lies at {at}"
+                "a read at log index {index} finds version {read_version} of volume {id}, but \
+                 version {version} lies at {at}"
             );
             result.violate([*op, call.op], problem);
         }
-        // A newer version is allowed: entries are applied while the records are read, and the index
-        // is taken at the start of the read.
+        // Even a version from after the read index is allowed: the server takes the index at the
+        // start of the read, and keeps applying entries while it reads the records.
     }
 }
 

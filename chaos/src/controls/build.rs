@@ -7,8 +7,8 @@ use anyhow::Context as _;
 
 /// Cargo target directory, which keeps these binaries apart from regular builds.
 const TARGET_DIR: &str = "target/inject-bugs";
-/// Cargo setting that shares the intermediate files, and so all third-party crates, with regular
-/// builds.
+/// Cargo setting that shares the intermediate files with regular builds, so that third-party crates
+/// are not compiled twice.
 const BUILD_DIR: &str = "build.build-dir='target'";
 
 /// The binaries that contain the injected bugs.
@@ -26,22 +26,24 @@ impl Programs {
         let programs = match (server, simulation) {
             (Some(server), Some(simulation)) => Self { server, simulation },
             (server, simulation) => {
-                let built = cargo_build()?;
+                let new_programs = cargo_build()?;
                 Self {
-                    server: server.unwrap_or(built.server),
-                    simulation: simulation.unwrap_or(built.simulation),
+                    server: server.unwrap_or(new_programs.server),
+                    simulation: simulation.unwrap_or(new_programs.simulation),
                 }
             }
         };
 
-        check(&programs.server)?;
+        ensure_has_injected_bugs(&programs.server)?;
         Ok(programs)
     }
 }
 
-fn check(server: &Path) -> anyhow::Result<()> {
-    let output = Command::new(server).arg("--version").output();
-    let output = output.with_context(|| server.display().to_string())?;
+fn ensure_has_injected_bugs(server: &Path) -> anyhow::Result<()> {
+    let output = Command::new(server)
+        .arg("--version")
+        .output()
+        .with_context(|| server.display().to_string())?;
     let version = String::from_utf8_lossy(&output.stdout).into_owned();
 
     let injected = version.contains("INJECTED BUGS");
@@ -49,7 +51,8 @@ fn check(server: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Builds both binaries at once: cargo builds a package's programs for its integration tests.
+/// Builds both binaries with one command. Building the integration test is enough, because cargo
+/// then builds the package's programs too.
 fn cargo_build() -> anyhow::Result<Programs> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
@@ -63,20 +66,24 @@ fn cargo_build() -> anyhow::Result<Programs> {
     anyhow::ensure!(output.status.success(), "building the injected bugs: {}", output.status);
 
     let messages = String::from_utf8_lossy(&output.stdout);
-    let find = |name| {
-        executable(&messages, name).with_context(|| format!("cargo names no program {name}"))
+    let find_program = |name| {
+        find_executable(&messages, name).with_context(|| format!("cargo names no program {name}"))
     };
-    Ok(Programs { server: find("holdfast")?, simulation: find("simulation")? })
+    Ok(Programs { server: find_program("holdfast")?, simulation: find_program("simulation")? })
 }
 
 /// Returns the executable that cargo's JSON messages report for a target.
-fn executable(messages: &str, name: &str) -> Option<PathBuf> {
-    let messages = messages.lines().filter_map(|line| serde_json::from_str(line).ok());
-    let mut executables = messages.filter_map(|message: serde_json::Value| {
-        let named = message.pointer("/target/name")?.as_str()? == name;
-        message.get("executable")?.as_str().filter(|_| named).map(PathBuf::from)
-    });
-    executables.next_back()
+fn find_executable(messages: &str, name: &str) -> Option<PathBuf> {
+    messages
+        .lines()
+        .filter_map(|line| serde_json::from_str(line).ok())
+        .filter_map(|message: serde_json::Value| {
+            if message.pointer("/target/name")?.as_str()? != name {
+                return None;
+            }
+            message.get("executable")?.as_str().map(PathBuf::from)
+        })
+        .next_back()
 }
 
 #[cfg(test)]
@@ -91,7 +98,7 @@ mod tests {
 no json
 {"reason":"build-finished","success":true}"#;
 
-        assert_eq!(executable(messages, "holdfast"), Some(PathBuf::from("/t/holdfast")));
-        assert_eq!(executable(messages, "simulation"), None);
+        assert_eq!(find_executable(messages, "holdfast"), Some(PathBuf::from("/t/holdfast")));
+        assert_eq!(find_executable(messages, "simulation"), None);
     }
 }

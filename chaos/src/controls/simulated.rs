@@ -32,7 +32,7 @@ pub(super) fn run(
         .kill_on_drop(true);
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let ended = runtime.block_on(async {
+    let exit_status = runtime.block_on(async {
         let mut child =
             command.spawn().with_context(|| format!("running {}", program.display()))?;
         // A hung child is killed when it is dropped.
@@ -43,19 +43,15 @@ pub(super) fn run(
     })?;
 
     let text = std::fs::read_to_string(output_path)?;
-    Ok(match (ended, parse_result(&text)) {
-        (Some(_), Some(result)) => result,
-        (ended, _) => {
-            let name = if ended.is_some() { "crash" } else { "hang" };
-            let last_line =
-                text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default();
-            SeedResult {
-                checkers: vec![name.to_owned()],
-                what: last_line.to_owned(),
-                operations: 0,
-            }
-        }
-    })
+    if exit_status.is_some()
+        && let Some(result) = parse_result(&text)
+    {
+        return Ok(result);
+    }
+
+    let name = if exit_status.is_some() { "crash" } else { "hang" };
+    let last_line = text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default();
+    Ok(SeedResult { checkers: vec![name.to_owned()], what: last_line.to_owned(), operations: 0 })
 }
 
 /// Parses the `SIMULATED` line of a run's output. Returns `None` if there is no such line.
@@ -63,9 +59,10 @@ fn parse_result(text: &str) -> Option<SeedResult> {
     let line = text.lines().find_map(|line| line.split_once("SIMULATED ").map(|(_, rest)| rest))?;
     let (fields, outcome) = line.split_once("; ")?;
 
-    let counted = fields.split(' ').filter_map(|word| word.split_once('='));
-    let counts: std::collections::BTreeMap<&str, &str> = counted.collect();
-    let count = |name| counts.get(name).and_then(|times| times.parse::<u64>().ok()).unwrap_or(0);
+    let counts: std::collections::BTreeMap<&str, &str> =
+        fields.split(' ').filter_map(|word| word.split_once('=')).collect();
+    let parse_count =
+        |name| counts.get(name).and_then(|times| times.parse::<u64>().ok()).unwrap_or(0);
 
     let checker = outcome.strip_prefix('[').and_then(|rest| rest.split_once(']'));
     let checkers = match checker {
@@ -77,7 +74,7 @@ fn parse_result(text: &str) -> Option<SeedResult> {
     Some(SeedResult {
         checkers,
         what: outcome.to_owned(),
-        operations: count("escrows") + count("disclosures"),
+        operations: parse_count("escrows") + parse_count("disclosures"),
     })
 }
 

@@ -48,7 +48,7 @@ impl Harness {
         }
     }
 
-    pub(super) fn short(&self) -> String {
+    pub(super) fn short_name(&self) -> String {
         match self {
             Self::Simulation { faults, .. } => (*faults).to_owned(),
             Self::Chaos { faults, .. } => faults.join("-"),

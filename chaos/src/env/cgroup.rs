@@ -12,7 +12,7 @@ pub(crate) fn is_unified() -> bool {
     Path::new(ROOT).join("cgroup.controllers").exists()
 }
 
-/// Returns the root of the hierarchy that has a controller.
+/// Returns the root of the cgroup hierarchy that contains the given controller.
 pub fn hierarchy(controller: &str) -> PathBuf {
     if is_unified() { ROOT.into() } else { Path::new(ROOT).join(controller) }
 }

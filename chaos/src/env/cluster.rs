@@ -14,7 +14,8 @@ use super::world::World;
 use crate::workload::Portals;
 
 /// Time after which a server that starts, rebuilds its state store or catches up counts as stuck.
-/// Such work grows with the data, so the manual promises no duration.
+/// It is generous because the duration of this work grows with the data, and the manual therefore
+/// promises no limit.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Deadline of an administrator's call that must succeed.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,8 +44,10 @@ impl World {
 
     /// Returns the portal address for each client address.
     pub fn portals(&self) -> Portals {
-        let servers = self.all().map(|server| &server.addresses);
-        servers.map(|addresses| (addresses.client.clone(), addresses.portal.clone())).collect()
+        self.all()
+            .map(|server| &server.addresses)
+            .map(|addresses| (addresses.client.clone(), addresses.portal.clone()))
+            .collect()
     }
 
     /// Returns an administrator client for all servers.
@@ -65,9 +68,8 @@ impl World {
     /// Runs the `holdfast` CLI as the named user.
     pub async fn holdfast_as(&self, name: &str, args: &[&str]) -> anyhow::Result<String> {
         let files = self.credentials.operator(name);
-        let texts = [&self.credentials.client_ca(), &files.cert, &files.key]
+        let [ca, cert, key] = [&self.credentials.client_ca(), &files.cert, &files.key]
             .map(|path| path.display().to_string());
-        let [ca, cert, key] = texts;
 
         let addresses = self.endpoints();
         let common = ["--addr", &addresses, "--cacert", &ca, "--cert", &cert, "--key", &key];
@@ -117,28 +119,30 @@ impl World {
     pub async fn status(&self, limit: Duration) -> anyhow::Result<v1::GetStatusResponse> {
         let address = &self.leader(limit).await?.addresses.client;
         let leader = self.client_at(address, ADMINISTRATOR, CALL_TIMEOUT)?;
-        Ok(leader.status(true).await?)
+        Ok(leader.status_of_all_members().await?)
     }
 
     /// Returns the server with the highest term among those that report being the leader.
     pub async fn leader(&self, limit: Duration) -> anyhow::Result<&Server> {
         let deadline = Instant::now() + limit;
         loop {
-            let mut best: Option<(u64, &Server)> = None;
+            let mut leader = None;
+            let mut highest_term = 0;
             for server in self.all().filter(|server| server.pid().is_some()) {
-                let Ok(status) = self.administrator_of(server)?.status(false).await else {
+                let Ok(status) = self.administrator_of(server)?.status().await else {
                     continue;
                 };
-                let member = own_status(&status);
-                if let Some(member) = member.filter(|member| member.role == LEADER)
-                    && best.is_none_or(|(term, _)| member.term > term)
+                if let Some(member) = own_status(&status)
+                    && member.role == LEADER
+                    && (leader.is_none() || member.term > highest_term)
                 {
-                    best = Some((member.term, server));
+                    leader = Some(server);
+                    highest_term = member.term;
                 }
             }
 
-            if let Some((_, server)) = best {
-                return Ok(server);
+            if let Some(leader) = leader {
+                return Ok(leader);
             }
             if Instant::now() >= deadline {
                 bail!("there is no leader after {limit:?}");
@@ -154,7 +158,7 @@ impl World {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         let client = self.administrator()?;
         loop {
-            let problem = match client.status(true).await {
+            let problem = match client.status_of_all_members().await {
                 Ok(status) => match health_problem(&status, &self.ids()) {
                     None => return Ok(()),
                     Some(problem) => problem,
@@ -175,50 +179,60 @@ pub(crate) const LEADER: i32 = v1::MemberRole::Leader as i32;
 
 /// Returns the responding server's own entry in a status response.
 pub(crate) fn own_status(status: &v1::GetStatusResponse) -> Option<&v1::MemberStatus> {
-    let is_responder = |member: &&v1::MemberStatus| {
+    status.members.iter().find(|member: &&v1::MemberStatus| {
         member.node.as_ref().is_some_and(|node| node.node_id == status.node_id)
-    };
-    status.members.iter().find(is_responder)
+    })
 }
 
 /// Maximum number of entries that a healthy member may lag behind while writes continue.
 const MAX_LAG_ENTRIES: u64 = 2000;
 
-/// Returns false for a fault that only describes the past, such as frequent elections, and for the
-/// refusal of a sealed server, which callers wait for separately.
+/// Returns whether a fault makes a member unhealthy. Informational faults do not, because they only
+/// describe the past, for example frequent elections. `CannotDisclose` does not either, because
+/// callers wait separately for a sealed server to be unsealed.
 fn needs_attention(fault: &v1::Fault) -> bool {
     let kind = FaultKind::from_name(&fault.kind);
     kind != FaultKind::CannotDisclose && kind.definition().severity != Severity::Info
 }
 
 fn health_problem(status: &v1::GetStatusResponse, ids: &[u64]) -> Option<String> {
-    if status.leader_id == 0 {
+    let has_leader = status.leader_id != 0;
+    if !has_leader {
         return Some("there is no leader".to_owned());
     }
 
     let furthest = status.members.iter().map(|member| member.applied_index).max().unwrap_or(0);
     for id in ids {
-        let named = |member: &&v1::MemberStatus| {
-            member.node.as_ref().is_some_and(|node| node.node_id == *id)
+        let member = status
+            .members
+            .iter()
+            .find(|member| member.node.as_ref().is_some_and(|node| node.node_id == *id));
+        let Some(member) = member else {
+            return Some(format!("node {id} is not a member"));
         };
-        match status.members.iter().find(named) {
-            None => return Some(format!("node {id} is not a member")),
-            Some(member) if !member.reachable => {
-                return Some(format!("node {id}: {}", member.error));
-            }
-            Some(member) if !member.voter => return Some(format!("node {id} has no vote")),
-            Some(member) if member.applied_index + MAX_LAG_ENTRIES < furthest => {
-                return Some(format!("node {id} is at {} of {furthest}", member.applied_index));
-            }
-            Some(member) if member.lagging => return Some(format!("node {id} is catching up")),
-            Some(member) if member.faults.iter().any(needs_attention) => {
-                return Some(format!("node {id}: {:?}", member.faults));
-            }
-            Some(_) => {}
+
+        if !member.reachable {
+            return Some(format!("node {id}: {}", member.error));
+        }
+        if !member.voter {
+            return Some(format!("node {id} has no vote"));
+        }
+        if member.applied_index + MAX_LAG_ENTRIES < furthest {
+            return Some(format!("node {id} is at {} of {furthest}", member.applied_index));
+        }
+        if member.lagging {
+            return Some(format!("node {id} is catching up"));
+        }
+        if member.faults.iter().any(needs_attention) {
+            return Some(format!("node {id}: {:?}", member.faults));
         }
     }
 
-    let nodes = status.members.iter().filter_map(|member| member.node.as_ref());
-    let surplus = nodes.map(|node| node.node_id).find(|id| !ids.contains(id));
-    surplus.map(|id| format!("node {id} is still a member"))
+    status
+        .members
+        .iter()
+        .filter_map(|member| member.node.as_ref())
+        .map(|node| node.node_id)
+        .find(|id| !ids.contains(id))
+        .map(|id| format!("node {id} is still a member"))
 }

@@ -8,15 +8,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
-/// Time after which a program counts as hung. A backup or a restore processes all data of a run.
+/// Time after which a program counts as hung. It is long because a backup or a restore has to
+/// process all data of a run.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the path of a program if it is installed.
 pub fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let sbin = ["/usr/sbin", "/sbin"].map(PathBuf::from);
-    let dirs = std::env::split_paths(&path).chain(sbin);
-    dirs.map(|dir| dir.join(program)).find(|file| file.is_file())
+    std::env::split_paths(&path)
+        .chain(sbin)
+        .map(|dir| dir.join(program))
+        .find(|file| file.is_file())
 }
 
 fn checked_stdout(program: &str, args: &[&str], output: &Output) -> anyhow::Result<String> {
@@ -58,13 +61,14 @@ pub async fn call_with(program: &str, args: &[&str], input: &str) -> anyhow::Res
     let mut child =
         command.process_group(0).spawn().with_context(|| format!("running {program}"))?;
     if let Some(mut stdin) = child.stdin.take() {
-        let written = stdin.write_all(input.as_bytes()).await;
-        written.with_context(|| format!("input of {program}"))?;
+        stdin.write_all(input.as_bytes()).await.with_context(|| format!("input of {program}"))?;
     }
 
-    let output = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await;
-    let output = output.with_context(|| format!("{program} {}", args.join(" ")))?;
-    checked_stdout(program, args, &output.with_context(|| format!("waiting for {program}"))?)
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output())
+        .await
+        .with_context(|| format!("{program} {}", args.join(" ")))?
+        .with_context(|| format!("waiting for {program}"))?;
+    checked_stdout(program, args, &output)
 }
 
 #[cfg(test)]

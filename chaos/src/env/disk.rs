@@ -20,6 +20,13 @@ const POWER_OFF_SCRIPT: &str = "my @dirs = map { open(my $dir, '<', $_) or die $
                          for my $dir (@dirs) { my $flags = pack('I', 2); \
                          ioctl($dir, 0x8004587d, $flags) or die $!; }";
 
+/// The content of the new image file, if the old file is still mounted in another namespace.
+#[derive(PartialEq, Eq)]
+enum ImageContent {
+    Copied,
+    Empty,
+}
+
 /// A mounted disk.
 #[derive(Debug)]
 pub struct Disk {
@@ -64,6 +71,8 @@ impl Disk {
         let path = self.mount_point.join(FILLER);
         let file = File::create(&path).with_context(|| path.display().to_string())?;
 
+        // Allocate chunks of 1 GiB, and halve the chunk size whenever a chunk does not fit, down to
+        // 4 KiB.
         let mut length = 0_u64;
         let mut step = 1_u64 << 30;
         while step >= 4096 {
@@ -73,8 +82,8 @@ impl Disk {
             }
         }
 
-        let left = statvfs(&self.mount_point).context("statvfs")?.f_bavail;
-        anyhow::ensure!(left < 64, "{left} blocks are left");
+        let free_blocks = statvfs(&self.mount_point).context("statvfs")?.f_bavail;
+        anyhow::ensure!(free_blocks < 64, "{free_blocks} blocks are left");
         Ok(length)
     }
 
@@ -92,7 +101,8 @@ impl Disk {
         let points: Vec<_> = disks.iter().map(|disk| disk.point_text()).collect();
         let args: Vec<_> =
             ["-e", POWER_OFF_SCRIPT].into_iter().chain(points.iter().map(String::as_str)).collect();
-        call("perl", &args).await.map(drop)
+        call("perl", &args).await?;
+        Ok(())
     }
 
     /// Remounts the disk as after a power failure. No process may use the disk meanwhile.
@@ -102,8 +112,9 @@ impl Disk {
             call("umount", &[&point]).await?;
         }
 
-        let image = self.unshared_image(true).await?;
-        call("mount", &["-o", "loop", &image, &point]).await.map(drop)
+        let image = self.unshare_image(ImageContent::Copied).await?;
+        call("mount", &["-o", "loop", &image, &point]).await?;
+        Ok(())
     }
 
     /// Replaces the disk with an empty one, discarding its data.
@@ -111,18 +122,19 @@ impl Disk {
         let point = self.point_text();
         call("umount", &[&point]).await?;
 
-        let image = self.unshared_image(false).await?;
+        let image = self.unshare_image(ImageContent::Empty).await?;
         call("mkfs.ext4", &[&MKFS_ARGS[..], &[&image]].concat()).await?;
-        call("mount", &["-o", "loop", &image, &point]).await.map(drop)
+        call("mount", &["-o", "loop", &image, &point]).await?;
+        Ok(())
     }
 
     /// Returns the disk's image file once no loop device uses it.
     ///
     /// A process that has meanwhile started in its own mount namespace (`unshare`, a container)
     /// holds a copy of the harness's mounts. Mounting the image again would then reuse the same
-    /// file system, including the data that should be lost. In that case the image is left to that
-    /// process and replaced by a copy or an empty file.
-    async fn unshared_image(&self, copy: bool) -> anyhow::Result<String> {
+    /// file system, including the data that should be lost. If the image is still in use after two
+    /// seconds, the disk therefore switches to a new file, which is a copy or empty.
+    async fn unshare_image(&self, content: ImageContent) -> anyhow::Result<String> {
         let images = self.images();
         let (Some(first), Some(image)) = (images.first(), images.last()) else {
             anyhow::bail!("a disk without a file");
@@ -134,7 +146,7 @@ impl Disk {
             if Instant::now() > deadline {
                 let next = first.with_extension(format!("{}.img", images.len()));
                 let next_text = next.to_string_lossy().into_owned();
-                if copy {
+                if content == ImageContent::Copied {
                     call("cp", &[&text, &next_text]).await?;
                 } else {
                     create_sparse_file(&next, std::fs::metadata(image)?.len())?;
@@ -162,8 +174,8 @@ fn create_sparse_file(path: &Path, bytes: u64) -> anyhow::Result<()> {
 /// Returns true if the file backs a loop device.
 fn has_loop(image: &Path) -> bool {
     files::entries(Path::new("/sys/block")).into_iter().any(|device| {
-        let backing = std::fs::read_to_string(device.join("loop/backing_file"));
-        backing.is_ok_and(|path| Path::new(path.trim_end()) == image)
+        std::fs::read_to_string(device.join("loop/backing_file"))
+            .is_ok_and(|path| Path::new(path.trim_end()) == image)
     })
 }
 
@@ -172,8 +184,14 @@ pub const SHARE: &str = "share";
 
 fn mounts_below(dir: &Path) -> Vec<String> {
     let Ok(mounts) = std::fs::read_to_string("/proc/self/mountinfo") else { return Vec::new() };
-    let points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-    points.filter(|point| Path::new(point).starts_with(dir)).map(str::to_owned).collect()
+
+    // The fifth field of each line is the mount point.
+    mounts
+        .lines()
+        .filter_map(|line| line.split(' ').nth(4))
+        .filter(|point| Path::new(point).starts_with(dir))
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Returns true if a file system is mounted at exactly this path.
@@ -183,7 +201,8 @@ pub fn is_mounted(point: &Path) -> bool {
 
 /// Thaws the frozen file systems of a run.
 pub fn thaw_all_below(out: &Path) {
-    // A FUSE mount cannot be frozen, and `fsfreeze` would hang on one whose process is stopped.
+    // Skip the backup share, which is a FUSE mount: it cannot be frozen, and `fsfreeze` would hang
+    // if the FUSE process is stopped.
     for point in mounts_below(out).into_iter().filter(|point| !Path::new(point).ends_with(SHARE)) {
         // `fsfreeze -u` fails if the file system is not frozen, which is the usual case.
         drop(call_blocking("fsfreeze", &["-u", &point], ""));
@@ -197,8 +216,12 @@ pub fn unmount_all_below(out: &Path) -> Vec<anyhow::Error> {
         let unmounted = files::wait_until(Duration::from_secs(5), || {
             call_blocking("umount", &[&point], "").is_ok()
         });
-        if !unmounted {
-            problems.extend(call_blocking("umount", &["-l", &point], "").err());
+        if unmounted {
+            continue;
+        }
+
+        if let Err(error) = call_blocking("umount", &["-l", &point], "") {
+            problems.push(error);
         }
     }
 

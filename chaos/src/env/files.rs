@@ -9,8 +9,8 @@ use anyhow::Context as _;
 
 /// Returns a directory's entries sorted by name, or nothing if it cannot be read.
 pub fn entries(dir: &Path) -> Vec<PathBuf> {
-    let Ok(read) = std::fs::read_dir(dir) else { return Vec::new() };
-    let mut paths: Vec<_> = read.filter_map(|entry| Some(entry.ok()?.path())).collect();
+    let Ok(listing) = std::fs::read_dir(dir) else { return Vec::new() };
+    let mut paths: Vec<_> = listing.filter_map(|entry| Some(entry.ok()?.path())).collect();
     paths.sort();
     paths
 }
@@ -31,16 +31,17 @@ pub fn all_below(dir: &Path) -> Vec<PathBuf> {
 
 /// Writes a file and syncs it.
 pub fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let name = || path.display().to_string();
-    let mut file = File::create(path).with_context(name)?;
-    file.write_all(bytes).and_then(|()| file.sync_all()).with_context(name)
+    let describe_path = || path.display().to_string();
+    let mut file = File::create(path).with_context(describe_path)?;
+    file.write_all(bytes).with_context(describe_path)?;
+    file.sync_all().with_context(describe_path)
 }
 
 /// Writes to a kernel pseudo-file, without syncing it.
 pub fn write_kernel_file(path: &Path, text: &str) -> anyhow::Result<()> {
-    let name = || path.display().to_string();
-    let mut file = File::options().write(true).open(path).with_context(name)?;
-    file.write_all(text.as_bytes()).with_context(name)
+    let describe_path = || path.display().to_string();
+    let mut file = File::options().write(true).open(path).with_context(describe_path)?;
+    file.write_all(text.as_bytes()).with_context(describe_path)
 }
 
 /// Polls a condition until it holds or `limit` expires, and returns whether it held. For use

@@ -15,13 +15,10 @@ impl Interrupt {
         let (count, receiver) = watch::channel(0_u32);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
 
-        let signals = {
-            let _inside = runtime.enter();
-            [signal(SignalKind::interrupt()), signal(SignalKind::terminate())]
-        };
-        let [int, term] = signals;
-        let mut int = int.context("SIGINT")?;
-        let mut term = term.context("SIGTERM")?;
+        let runtime_context = runtime.enter();
+        let mut int = signal(SignalKind::interrupt()).context("SIGINT")?;
+        let mut term = signal(SignalKind::terminate()).context("SIGTERM")?;
+        drop(runtime_context);
 
         let listen = async move {
             loop {
@@ -33,8 +30,10 @@ impl Interrupt {
             }
         };
 
-        let thread = std::thread::Builder::new().name("signals".to_owned());
-        thread.spawn(move || runtime.block_on(listen)).context("a thread for signals")?;
+        std::thread::Builder::new()
+            .name("signals".to_owned())
+            .spawn(move || runtime.block_on(listen))
+            .context("a thread for signals")?;
         Ok(Self(receiver))
     }
 
@@ -43,17 +42,17 @@ impl Interrupt {
         *self.0.borrow() > 0
     }
 
-    /// Checks for a termination signal.
+    /// Fails if a termination signal was received.
     pub fn check(&self) -> anyhow::Result<()> {
         anyhow::ensure!(!self.happened(), "interrupted");
         Ok(())
     }
 
     /// Completes once `times` termination signals have been received.
-    pub async fn times(&self, times: u32) {
+    pub async fn wait_for_signals(&self, times: u32) {
         let mut receiver = self.0.clone();
         if receiver.wait_for(|count| *count >= times).await.is_err() {
-            // There is no listener, so no signal will ever arrive.
+            // The listening thread has ended, so no further signal will be counted. Never complete.
             std::future::pending::<()>().await;
         }
     }

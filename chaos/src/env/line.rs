@@ -23,14 +23,14 @@ impl LogLine {
     pub fn parse(text: &str) -> Option<Self> {
         let mut fields: serde_json::Map<String, serde_json::Value> =
             serde_json::from_str(text).ok()?;
-        let mut take = |name: &str| match fields.remove(name) {
+        let mut take_string_field = |name: &str| match fields.remove(name) {
             Some(serde_json::Value::String(text)) => Some(text),
             _ => None,
         };
 
-        let level = take("level")?;
-        let message = take("message")?;
-        let time = take("timestamp")?;
+        let level = take_string_field("level")?;
+        let message = take_string_field("message")?;
+        let time = take_string_field("timestamp")?;
 
         fields.retain(|name, _| !COMMON_FIELDS.contains(&name.as_str()));
         Some(Self { level, message, time, fields })
@@ -38,11 +38,11 @@ impl LogLine {
 
     /// Returns a field's value, or an empty string if it is absent.
     pub fn field(&self, name: &str) -> String {
-        self.fields.get(name).map(plain).unwrap_or_default()
+        self.fields.get(name).map(format_value).unwrap_or_default()
     }
 }
 
-fn plain(value: &serde_json::Value) -> String {
+fn format_value(value: &serde_json::Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
@@ -50,7 +50,7 @@ impl fmt::Display for LogLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.level, self.message)?;
         for (name, value) in &self.fields {
-            write!(f, " {name}={}", plain(value))?;
+            write!(f, " {name}={}", format_value(value))?;
         }
         Ok(())
     }

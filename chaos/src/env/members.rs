@@ -17,10 +17,12 @@ use crate::history::{Change, ChangeEvent, Event, Expect, Members};
 
 /// Time a change may take with at most one faulty server.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time a promotion may take after the new server last made progress in catching up. The duration
-/// of the copy itself depends on the data and on the link.
+/// Time a promotion may take after the new server last made progress in catching up. It counts from
+/// the last progress because the time needed to copy the state depends on the amount of data and on
+/// the link.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(90);
-/// Time after which a promotion fails despite progress, because the new server may never catch up.
+/// Time after which a promotion fails even if the new server is still making progress. Without this
+/// limit, a server that never catches up would be awaited forever.
 pub(crate) const MAX_PROMOTION_TIME: Duration = Duration::from_mins(45);
 /// Interval between measurements of a new server's progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -76,18 +78,21 @@ struct CatchUpPosition {
 }
 
 impl CatchUpPosition {
-    /// Returns `None` if the node is unreachable, or only follows the workload's new writes.
-    fn of(status: &v1::GetStatusResponse, id: u64) -> Option<Self> {
+    /// Returns the position of node `id`. Returns `None` if the node is unreachable, or if it has
+    /// caught up: it then advances only with the workload's new writes, which must not count as
+    /// progress.
+    fn from_status(status: &v1::GetStatusResponse, id: u64) -> Option<Self> {
         let furthest = status.members.iter().map(|member| member.applied_index).max()?;
-        let learner = member(status, id).filter(|learner| learner.reachable)?;
-        (learner.applied_index + CAUGHT_UP_ENTRIES < furthest).then_some(Self {
-            applied_index: learner.applied_index,
-            snapshot: learner.incoming_snapshot,
-        })
+        let learner = find_member(status, id).filter(|learner| learner.reachable)?;
+        if learner.applied_index + CAUGHT_UP_ENTRIES >= furthest {
+            return None;
+        }
+
+        Some(Self { applied_index: learner.applied_index, snapshot: learner.incoming_snapshot })
     }
 }
 
-fn member(status: &v1::GetStatusResponse, id: u64) -> Option<&v1::MemberStatus> {
+fn find_member(status: &v1::GetStatusResponse, id: u64) -> Option<&v1::MemberStatus> {
     status.members.iter().find(|member| member.node.as_ref().is_some_and(|node| node.node_id == id))
 }
 
@@ -110,7 +115,7 @@ impl World {
             Expect::NotMade => NO_QUORUM_TIMEOUT,
         };
 
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut attempts = 0_u32;
         let mut last_error = "there was no response".to_owned();
 
@@ -127,38 +132,45 @@ impl World {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         };
-        let done = tokio::select! {
-            acknowledged = retries => acknowledged.map(|()| true)?,
-            () = self.wait_for_timeout(change, began, &mut limit) => false,
+        let is_acknowledged = tokio::select! {
+            result = retries => {
+                result?;
+                true
+            }
+            () = self.wait_for_timeout(change, started_at, &mut limit) => false,
         };
 
-        let failed = (!done).then_some(last_error);
+        let failed = (!is_acknowledged).then_some(last_error);
         let expect = if expect == Expect::NotMade { expect } else { made_within(limit) };
-        tracing::debug!("{change:?}: {failed:?} after {attempts} attempts, {:?}", began.elapsed());
+        tracing::debug!(
+            "{change:?}: {failed:?} after {attempts} attempts, {:?}",
+            started_at.elapsed()
+        );
 
         self.record(|recorder| {
-            let at = recorder.at(began);
+            let at = recorder.at(started_at);
             let until = recorder.now();
             Event::Change(ChangeEvent { at, until, change, expect, attempts, failed })
         });
-        Ok(done)
+        Ok(is_acknowledged)
     }
 
-    /// Waits until `limit` has passed since `began`. A promotion's progress extends the limit.
-    async fn wait_for_timeout(&self, change: Change, began: Instant, limit: &mut Duration) {
+    /// Waits until `limit` has passed since `started_at`. During a promotion, `limit` is extended
+    /// whenever the new server makes progress in catching up.
+    async fn wait_for_timeout(&self, change: Change, started_at: Instant, limit: &mut Duration) {
         let Change::Promote(id) = change else { return tokio::time::sleep(*limit).await };
 
         let mut previous = None;
-        while began.elapsed() < *limit {
+        while started_at.elapsed() < *limit {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
 
-            // A status that is unavailable shows no progress.
+            // If the status cannot be read, assume that the server has made no progress.
             let status = self.status(Duration::ZERO).await.ok();
-            let position = status.and_then(|status| CatchUpPosition::of(&status, id));
+            let position = status.and_then(|status| CatchUpPosition::from_status(&status, id));
             if position.is_some() && position != previous {
                 tracing::debug!("node {id} is catching up: {position:?}");
                 previous = position;
-                *limit = (began.elapsed() + PROMOTION_TIMEOUT).min(MAX_PROMOTION_TIME);
+                *limit = (started_at.elapsed() + PROMOTION_TIMEOUT).min(MAX_PROMOTION_TIME);
             }
         }
     }
@@ -166,16 +178,22 @@ impl World {
     async fn send_change(&self, client: &Client, change: Change) -> Result<(), ClientError> {
         match change {
             Change::AddLearner(id) => {
-                let server = self.all().find(|server| server.id() == id);
-                let node = server.map(spec).unwrap_or_default();
-                client.add_learner(node).await.map(drop)
+                let node =
+                    self.all().find(|server| server.id() == id).map(spec).unwrap_or_default();
+                client.add_learner(node).await?;
             }
-            Change::Promote(id) => client.promote(NodeId::new(id)).await.map(drop),
-            Change::Remove(id) => client.remove_node(NodeId::new(id)).await.map(drop),
+            Change::Promote(id) => {
+                client.promote(NodeId::new(id)).await?;
+            }
+            Change::Remove(id) => {
+                client.remove_node(NodeId::new(id)).await?;
+            }
             Change::Transfer(id) => {
-                client.transfer_leadership(Some(NodeId::new(id))).await.map(drop)
+                client.transfer_leadership(Some(NodeId::new(id))).await?;
             }
         }
+
+        Ok(())
     }
 
     /// Gives a host an empty disk and a new node ID, and starts its server, which is not yet a
@@ -189,16 +207,16 @@ impl World {
     /// Confirms a restore or a rollback with the root key.
     pub async fn confirm_restore(&self) -> anyhow::Result<()> {
         let root_key = self.credentials.root_key().display().to_string();
-        self.holdfast(&["cluster", "confirm-restore", "--key-file", &root_key, "--yes"])
-            .await
-            .map(drop)
+        self.holdfast(&["cluster", "confirm-restore", "--key-file", &root_key, "--yes"]).await?;
+        Ok(())
     }
 
     /// Runs a `holdfast backup` subcommand that needs the root key, and returns its JSON output.
     pub async fn backup_command(&self, args: &[&str]) -> anyhow::Result<serde_json::Value> {
         let root_key = self.credentials.root_key().display().to_string();
         let args = [&["backup"], args, &["--key-file", &root_key, "-o", "json"]].concat();
-        Ok(serde_json::from_str(&self.holdfast(&args).await?)?)
+        let output = self.holdfast(&args).await?;
+        Ok(serde_json::from_str(&output)?)
     }
 
     /// Restores the cluster from a backup on a host with an empty disk and a new node ID.
@@ -212,12 +230,13 @@ impl World {
             .await?;
         self.start(server).await?;
 
-        let began = Instant::now();
+        let started_at = Instant::now();
         self.confirm_restore().await?;
-        // This server is the restored cluster's only member.
+        // The restored cluster has this server as its only member. Record that as membership
+        // changes, so that the `members` checker expects the new membership.
         for change in old.into_iter().map(Change::Remove).chain([Change::Promote(id)]) {
             self.record(|recorder| {
-                let at = recorder.at(began);
+                let at = recorder.at(started_at);
                 let until = recorder.now();
                 let expect = expectation(change);
                 Event::Change(ChangeEvent { at, until, change, expect, attempts: 1, failed: None })
@@ -249,7 +268,12 @@ impl World {
     /// Adds a running server as a learner and promotes it. Returns whether both changes were
     /// acknowledged.
     pub async fn admit(&self, id: u64) -> anyhow::Result<bool> {
-        Ok(self.change(Change::AddLearner(id)).await? && self.change(Change::Promote(id)).await?)
+        let is_learner = self.change(Change::AddLearner(id)).await?;
+        if !is_learner {
+            return Ok(false);
+        }
+
+        self.change(Change::Promote(id)).await
     }
 
     /// Replaces a permanently lost server with a new one that has an unused node ID and an empty
@@ -257,14 +281,17 @@ impl World {
     pub async fn replace(&self, server: &Server) -> anyhow::Result<Replacement> {
         let old = server.id();
         let new = self.reprovision(server).await?;
-        let replaced = self.admit(new).await? && self.change(Change::Remove(old)).await?;
-        anyhow::ensure!(replaced, "node {new} could not replace node {old}");
+        let is_admitted = self.admit(new).await?;
+        anyhow::ensure!(is_admitted, "node {new} could not replace node {old}");
+
+        let is_removed = self.change(Change::Remove(old)).await?;
+        anyhow::ensure!(is_removed, "node {new} could not replace node {old}");
         Ok(Replacement { old, new })
     }
 
     /// Returns a node's role according to a status response.
     pub fn member_state(status: &v1::GetStatusResponse, id: u64) -> MemberState {
-        match member(status, id) {
+        match find_member(status, id) {
             None => MemberState::Absent,
             Some(member) if member.voter => MemberState::Voter,
             Some(_) => MemberState::Learner,
@@ -276,7 +303,8 @@ impl World {
     pub async fn repair_membership(&self) -> anyhow::Result<()> {
         for server in self.servers() {
             let id = server.id();
-            let state = Self::member_state(&self.status(CHANGE_TIMEOUT).await?, id);
+            let status = self.status(CHANGE_TIMEOUT).await?;
+            let state = Self::member_state(&status, id);
             let admitted = match state {
                 MemberState::Voter => true,
                 MemberState::Learner => self.change(Change::Promote(id)).await?,
@@ -291,8 +319,10 @@ impl World {
         }
 
         let spare = self.spare();
-        let state = Self::member_state(&self.status(CHANGE_TIMEOUT).await?, spare.id());
-        // Until its first use, the spare has the node ID that the first replacement receives.
+        let status = self.status(CHANGE_TIMEOUT).await?;
+        let state = Self::member_state(&status, spare.id());
+        // Until the spare is first used, it has the node ID that the first replacement server
+        // receives. If one of the hosts' servers now has that ID, the member must not be removed.
         if state != MemberState::Absent && !self.ids().contains(&spare.id()) {
             let removed = self.change(Change::Remove(spare.id())).await?;
             anyhow::ensure!(removed, "node {} is still a member", spare.id());
@@ -309,8 +339,10 @@ impl World {
         loop {
             let mut reports = Vec::new();
             for server in self.servers() {
-                let status = self.administrator_of(server)?.status(false).await;
-                reports.extend(status.ok().map(|status| members(server.id(), &status)));
+                let status = self.administrator_of(server)?.status().await;
+                if let Ok(status) = status {
+                    reports.push(members_from_status(server.id(), &status));
+                }
             }
 
             let agreed = reports
@@ -330,16 +362,21 @@ impl World {
     }
 }
 
-fn members(by: u64, status: &v1::GetStatusResponse) -> Members {
-    let node_ids = |voter: bool| {
-        let members = status.members.iter().filter(|member| member.voter == voter);
-        let mut ids: Vec<_> =
-            members.filter_map(|member| Some(member.node.as_ref()?.node_id)).collect();
-        ids.sort_unstable();
-        ids
-    };
+fn members_from_status(by: u64, status: &v1::GetStatusResponse) -> Members {
+    let mut voters = Vec::new();
+    let mut learners = Vec::new();
+    for member in &status.members {
+        let Some(node) = &member.node else { continue };
+        if member.voter {
+            voters.push(node.node_id);
+        } else {
+            learners.push(node.node_id);
+        }
+    }
+    voters.sort_unstable();
+    learners.sort_unstable();
 
-    Members { at: 0, by, voters: node_ids(true), learners: node_ids(false) }
+    Members { at: 0, by, voters, learners }
 }
 
 #[cfg(test)]
@@ -357,7 +394,7 @@ mod tests {
         };
 
         let status = v1::GetStatusResponse { members: vec![leader, learner], ..Default::default() };
-        CatchUpPosition::of(&status, 4)
+        CatchUpPosition::from_status(&status, 4)
     }
 
     #[test]

@@ -29,7 +29,8 @@ pub fn missing_reason() -> Option<String> {
         return Some("no program dnsmasq (Debian package dnsmasq-base)".to_owned());
     }
 
-    // systemd-resolved is reached through a socket file, so it would answer for every host.
+    // Programs reach systemd-resolved through a socket file, which network namespaces do not
+    // isolate. It would therefore answer for every host, in place of the host's own name server.
     let sources = std::fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default();
     let uses_resolved =
         sources.lines().any(|line| line.starts_with("hosts:") && line.contains("resolve"));
@@ -44,8 +45,11 @@ pub(super) fn start(
     records: &[(u64, String)],
 ) -> anyhow::Result<u32> {
     let configuration = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let listed = configuration.lines().filter_map(|line| line.strip_prefix("nameserver"));
-    for address in listed.filter_map(|address| address.trim().parse::<IpAddr>().ok()) {
+    let addresses = configuration
+        .lines()
+        .filter_map(|line| line.strip_prefix("nameserver"))
+        .filter_map(|address| address.trim().parse::<IpAddr>().ok());
+    for address in addresses {
         let address = address.to_string();
         call_blocking(
             "ip",

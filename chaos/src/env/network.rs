@@ -55,9 +55,8 @@ impl Switch {
         let bridge = registry.name("b");
         call_blocking("ip", &["netns", "add", &bridge], "")?;
 
-        let ip = |args: &[&str]| call_blocking("ip", &[&["-n", &bridge][..], args].concat(), "");
-        ip(&["link", "add", "br0", "type", "bridge"])?;
-        ip(&["link", "set", "br0", "up"])?;
+        run_ip(&bridge, &["link", "add", "br0", "type", "bridge"])?;
+        run_ip(&bridge, &["link", "set", "br0", "up"])?;
 
         let clients = Network { namespace: registry.name("c"), address: address(CLIENT_OCTET) };
         let switch = Self { bridge, clients };
@@ -79,21 +78,15 @@ impl Switch {
 
         let port = format!("v{number}");
         let subnet = format!("{}/24", network.address);
-        let bridge = ["-n", self.bridge.as_str()];
-        let host = ["-n", name];
-        let steps: [(&[&str], &[&str]); 5] = [
-            (
-                &bridge,
-                &["link", "add", &port, "type", "veth", "peer", "name", INTERFACE, "netns", name],
-            ),
-            (&bridge, &["link", "set", &port, "master", "br0", "up"]),
-            (&host, &["addr", "add", &subnet, "dev", INTERFACE]),
-            (&host, &["link", "set", INTERFACE, "up"]),
-            (&host, &["link", "set", "lo", "up"]),
-        ];
-        for (namespace_args, step) in steps {
-            call_blocking("ip", &[namespace_args, step].concat(), "")?;
-        }
+        run_ip(
+            &self.bridge,
+            &["link", "add", &port, "type", "veth", "peer", "name", INTERFACE, "netns", name],
+        )?;
+        run_ip(&self.bridge, &["link", "set", &port, "master", "br0", "up"])?;
+
+        run_ip(name, &["addr", "add", &subnet, "dev", INTERFACE])?;
+        run_ip(name, &["link", "set", INTERFACE, "up"])?;
+        run_ip(name, &["link", "set", "lo", "up"])?;
 
         Ok(())
     }
@@ -105,4 +98,9 @@ impl Switch {
         move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
             .context("joining the clients' network")
     }
+}
+
+/// Runs `ip` in a network namespace.
+fn run_ip(namespace: &str, args: &[&str]) -> anyhow::Result<String> {
+    call_blocking("ip", &[&["-n", namespace][..], args].concat(), "")
 }

@@ -35,10 +35,10 @@ impl TestPki {
         let credentials = Self { program: program.display().to_string(), dir };
         std::fs::create_dir_all(&credentials.dir).context("a directory for certificates")?;
 
-        let pki = text(&credentials.pki());
-        let root_key = text(&credentials.root_key());
-        credentials.holdfast(&["cert", "init-pki", "--no-ca-passphrase", "--dir", &pki])?;
-        credentials.holdfast(&["root-key", "generate", "--out", &root_key])?;
+        let pki = path_text(&credentials.pki());
+        let root_key = path_text(&credentials.root_key());
+        credentials.run_holdfast(&["cert", "init-pki", "--no-ca-passphrase", "--dir", &pki])?;
+        credentials.run_holdfast(&["root-key", "generate", "--out", &root_key])?;
 
         for name in [ADMINISTRATOR, HELP_DESK, AUDITOR, READER] {
             credentials.issue_operator(name)?;
@@ -47,14 +47,14 @@ impl TestPki {
         Ok(credentials)
     }
 
-    fn holdfast(&self, args: &[&str]) -> anyhow::Result<String> {
+    fn run_holdfast(&self, args: &[&str]) -> anyhow::Result<String> {
         call_blocking(&self.program, args, "")
     }
 
     fn issue(&self, command: &[&str]) -> anyhow::Result<String> {
-        let pki = text(&self.pki());
-        let out = text(&self.dir);
-        self.holdfast(&[command, &["--dir", &pki, "--out", &out]].concat())
+        let pki = path_text(&self.pki());
+        let out = path_text(&self.dir);
+        self.run_holdfast(&[command, &["--dir", &pki, "--out", &out]].concat())
     }
 
     /// Returns the directory that `cert init-pki` created.
@@ -73,7 +73,7 @@ impl TestPki {
 
     /// Returns the paths of an operator's certificate and private key.
     pub fn operator(&self, name: &str) -> IdentityFiles {
-        self.pair(&format!("operator-{name}"))
+        self.identity_files(&format!("operator-{name}"))
     }
 
     /// Issues an operator's certificate.
@@ -85,10 +85,10 @@ impl TestPki {
     /// Issues a device's certificate.
     pub fn issue_agent(&self, device: Uuid) -> anyhow::Result<IdentityFiles> {
         self.issue(&["cert", "issue", "agent", "--device", &device.to_string()])?;
-        Ok(self.pair(&format!("agent-{device}")))
+        Ok(self.identity_files(&format!("agent-{device}")))
     }
 
-    fn pair(&self, stem: &str) -> IdentityFiles {
+    fn identity_files(&self, stem: &str) -> IdentityFiles {
         IdentityFiles {
             cert: self.dir.join(format!("{stem}.pem")),
             key: self.dir.join(format!("{stem}.key")),
@@ -99,34 +99,31 @@ impl TestPki {
         let path = self.pki().join("cluster.json");
         let bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
         let cluster: serde_json::Value = serde_json::from_slice(&bytes)?;
-        Ok(cluster
-            .get("cluster_id")
-            .and_then(|id| id.as_str())
-            .context("no cluster id")?
-            .to_owned())
+        let id = cluster.get("cluster_id").and_then(|id| id.as_str()).context("no cluster id")?;
+        Ok(id.to_owned())
     }
 
-    /// Replaces a server's certificate and key with ones that were issued at `time`. The CLI cannot
-    /// backdate a certificate.
+    /// Replaces a server's certificate and key with ones that were issued at `time`. This uses the
+    /// library directly, because the CLI cannot backdate a certificate.
     pub fn reissue_at(&self, server: &Server, time: Timestamp) -> anyhow::Result<()> {
         let id = NodeId::new(server.id());
         let hosts = vec![host_of(server).to_owned()];
         let pki = Pki::open(&self.pki())?;
-        let issued = pki.issue_in_memory(&Subject::Node { id, hosts }, Term::Default, time)?;
+        let identity = pki.issue_in_memory(&Subject::Node { id, hosts }, Term::Default, time)?;
 
-        let IdentityFiles { cert, key } = self.pair(&format!("node-{id}"));
-        files::write(&key, issued.private_key_pem().as_bytes())?;
-        files::write(&cert, issued.certificate_pem.as_bytes())
+        let IdentityFiles { cert, key } = self.identity_files(&format!("node-{id}"));
+        files::write(&key, identity.private_key_pem().as_bytes())?;
+        files::write(&cert, identity.certificate_pem.as_bytes())
     }
 
     /// Issues a certificate for the server's current node ID and writes its configuration.
     pub fn provision(&self, server: &Server, settings: &toml::Table) -> anyhow::Result<()> {
         let id = server.id();
         self.issue(&["cert", "issue", "node", "--id", &id.to_string(), "--host", host_of(server)])?;
-        let IdentityFiles { cert, key } = self.pair(&format!("node-{id}"));
+        let IdentityFiles { cert, key } = self.identity_files(&format!("node-{id}"));
 
         let mut portal = toml::Table::new();
-        for (name, value) in [("cert", text(&cert)), ("key", text(&key))] {
+        for (name, value) in [("cert", path_text(&cert)), ("key", path_text(&key))] {
             portal.insert(name.to_owned(), value.into());
         }
 
@@ -138,14 +135,14 @@ impl TestPki {
             ("cert", cert),
             ("key", key),
         ] {
-            tls.insert(name.to_owned(), text(&path).into());
+            tls.insert(name.to_owned(), path_text(&path).into());
         }
 
         let mut config = settings.clone();
         config.insert("node_id".to_owned(), i64::try_from(id)?.into());
         for (name, value) in [
             ("cluster_id", self.cluster_id()?),
-            ("data_dir", text(&server.data_dir())),
+            ("data_dir", path_text(&server.data_dir())),
             ("client_listen", server.addresses.client_listen.clone()),
             ("peer_listen", server.addresses.peer_listen.clone()),
             ("http_listen", server.addresses.http.clone()),
@@ -155,7 +152,7 @@ impl TestPki {
             // has changed.
             ("client_address", server.addresses.client.clone()),
             ("peer_address", server.addresses.peer.clone()),
-            ("auto_unseal_key_file", text(&self.root_key())),
+            ("auto_unseal_key_file", path_text(&self.root_key())),
         ] {
             config.insert(name.to_owned(), value.into());
         }
@@ -170,6 +167,6 @@ fn host_of(server: &Server) -> &str {
     server.addresses.client.rsplit_once(':').map_or("", |(host, _)| host)
 }
 
-fn text(path: &Path) -> String {
+fn path_text(path: &Path) -> String {
     path.display().to_string()
 }

@@ -74,7 +74,7 @@ struct Shared {
 }
 
 impl Shared {
-    fn touch(&self) {
+    fn count_affected(&self) {
         self.touched.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -115,7 +115,7 @@ fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 impl Proxy {
     /// Binds a proxy port for the backend at `target`. Needs no runtime; connections are served
     /// only after [`Proxy::start`].
-    pub fn port(&self, host: u64, target: &str, servers: bool) -> anyhow::Result<String> {
+    pub fn bind_port(&self, host: u64, target: &str, servers: bool) -> anyhow::Result<String> {
         let listener = StdListener::bind("127.0.0.1:0").context("a port for the proxy")?;
         listener.set_nonblocking(true).context("a port for the proxy")?;
         let address = listener.local_addr()?.to_string();
@@ -133,7 +133,7 @@ impl Proxy {
         for port in locked(&self.ports).drain(..) {
             let address = port.listener.local_addr()?;
             let listener = TcpListener::from_std(port.listener).context("a port for the proxy")?;
-            let serve = PortServer {
+            let port_server = PortServer {
                 shared: Arc::clone(&self.shared),
                 source: Arc::clone(source),
                 address,
@@ -141,14 +141,14 @@ impl Proxy {
                 target: port.target,
                 servers: port.servers,
             };
-            tasks.spawn(serve.run(listener));
+            tasks.spawn(port_server.run(listener));
         }
 
         Ok(())
     }
 
     /// Replaces the rules.
-    pub fn set(&self, rules: Rules) {
+    pub fn set_rules(&self, rules: Rules) {
         self.shared.touched.store(0, Ordering::Relaxed);
         self.shared.rules.send_replace(rules);
     }
@@ -178,12 +178,15 @@ struct PortServer {
 impl PortServer {
     async fn run(self, listener: TcpListener) {
         let mut listener = Some(listener);
-        let mut open = JoinSet::new();
+        let mut connections = JoinSet::new();
+
+        // A connection signals on `gone` when it cannot reach the backend. The listener is then
+        // closed until the backend accepts connections again.
         let (gone, mut gone_receiver) = watch::channel(0_u64);
 
         loop {
-            while open.try_join_next().is_some() {}
-            let Some(bound) = listener.as_ref() else {
+            while connections.try_join_next().is_some() {}
+            let Some(socket) = listener.as_ref() else {
                 // The backend is not listening, so this port stays closed and connections are
                 // refused immediately.
                 if TcpStream::connect(&self.target).await.is_ok() {
@@ -195,9 +198,9 @@ impl PortServer {
             };
 
             tokio::select! {
-                accepted = bound.accept() => {
+                accepted = socket.accept() => {
                     let Ok((stream, from)) = accepted else { continue };
-                    self.connect(stream, from, &gone, &mut open).await;
+                    self.connect(stream, from, &gone, &mut connections).await;
                 }
                 _ = gone_receiver.changed() => listener = None,
             }
@@ -209,13 +212,16 @@ impl PortServer {
         stream: TcpStream,
         from: SocketAddr,
         gone: &watch::Sender<u64>,
-        open: &mut JoinSet<()>,
+        connections: &mut JoinSet<()>,
     ) {
         let opener = if self.servers {
             let source = Arc::clone(&self.source);
             let address = self.address;
-            let host = tokio::task::spawn_blocking(move || source.host_of(from, address)).await;
-            host.ok().flatten().unwrap_or(CLIENTS)
+            tokio::task::spawn_blocking(move || source.host_of(from, address))
+                .await
+                .ok()
+                .flatten()
+                .unwrap_or(CLIENTS)
         } else {
             CLIENTS
         };
@@ -224,7 +230,7 @@ impl PortServer {
         let target = self.target.clone();
         let gone = gone.clone();
         let ends = Ends { from: opener, to: self.host };
-        open.spawn(async move {
+        connections.spawn(async move {
             relay(&shared, stream, Backend { target: &target, gone: &gone }, ends).await;
         });
     }
@@ -260,7 +266,7 @@ mod tests {
         });
 
         let proxy = Proxy::default();
-        let address = proxy.port(2, &target, true).unwrap();
+        let address = proxy.bind_port(2, &target, true).unwrap();
         let source: Arc<dyn Source> = Arc::new(First);
         proxy.start(&source).unwrap();
         (proxy, address, server)
@@ -287,16 +293,16 @@ mod tests {
         assert!(echoes(&mut stream, 60_000).await.unwrap());
 
         for (from, to) in [(1, 2), (2, 1)] {
-            proxy.set(only(from, to, Rule { hold: true, ..Rule::default() }));
+            proxy.set_rules(only(from, to, Rule { hold: true, ..Rule::default() }));
             assert!(!echoes(&mut stream, 100).await.unwrap(), "({from}, {to})");
             assert!(proxy.touched() > 0);
 
-            proxy.set(Rules::new());
+            proxy.set_rules(Rules::new());
             let mut held = [0; 4];
             stream.read_exact(&mut held).await.unwrap();
         }
 
-        proxy.set(only(1, 3, Rule { hold: true, ..Rule::default() }));
+        proxy.set_rules(only(1, 3, Rule { hold: true, ..Rule::default() }));
         assert!(echoes(&mut stream, 60_000).await.unwrap(), "another link is cut");
     }
 
@@ -305,12 +311,12 @@ mod tests {
         let (proxy, address, _server) = proxied().await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
 
-        proxy.set(only(1, 2, Rule { delay_ms: 80, jitter_ms: 10, ..Rule::default() }));
+        proxy.set_rules(only(1, 2, Rule { delay_ms: 80, jitter_ms: 10, ..Rule::default() }));
         let before = std::time::Instant::now();
         assert!(echoes(&mut stream, 60_000).await.unwrap());
         assert!(before.elapsed() >= Duration::from_millis(80));
 
-        proxy.set(only(1, 2, Rule { reset: true, ..Rule::default() }));
+        proxy.set_rules(only(1, 2, Rule { reset: true, ..Rule::default() }));
         let mut byte = [0];
         let error = stream.read_exact(&mut byte).await.unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);

@@ -36,7 +36,7 @@ pub struct Registry {
 
 /// Returns a process's start time in clock ticks since boot, or `None` if the process does not
 /// exist or is a zombie.
-pub fn began(pid: u32) -> Option<u64> {
+pub fn process_start_time(pid: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The process name is in parentheses and may contain any character.
     let (_, rest) = stat.rsplit_once(')')?;
@@ -45,7 +45,8 @@ pub fn began(pid: u32) -> Option<u64> {
         return None;
     }
 
-    // The 22nd field of the line is the 20th after the name.
+    // The start time is the 22nd field of the line. The first three (PID, name and state) have been
+    // consumed, so 18 more are skipped.
     fields.nth(18)?.parse().ok()
 }
 
@@ -63,7 +64,7 @@ impl Registry {
     }
 
     fn open_in(root: &Path, out: &Path) -> anyhow::Result<Self> {
-        for problem in sweep(root) {
+        for problem in clean_up_dead_runs(root) {
             tracing::warn!("{problem:#}");
         }
 
@@ -72,7 +73,7 @@ impl Registry {
         std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
 
         let pid = std::process::id();
-        let entry = Entry { pid, began: began(pid).unwrap_or(0), out: out.to_owned() };
+        let entry = Entry { pid, began: process_start_time(pid).unwrap_or(0), out: out.to_owned() };
         let text = serde_json::to_vec(&entry)?;
         files::write(&dir.join("run.json"), &text)?;
 
@@ -87,10 +88,9 @@ impl Registry {
     /// Registers a process that the run started. It need not be unregistered, because dead
     /// processes are recognised.
     pub fn register_process(&self, pid: u32) {
-        let Some(began) = began(pid) else { return };
-        let written =
-            files::write(&self.dir.join(format!("{pid}.pid")), began.to_string().as_bytes());
-        if let Err(error) = written {
+        let Some(start_time) = process_start_time(pid) else { return };
+        let path = self.dir.join(format!("{pid}.pid"));
+        if let Err(error) = files::write(&path, start_time.to_string().as_bytes()) {
             tracing::warn!("{error:#}");
         }
     }
@@ -102,14 +102,12 @@ impl Registry {
 }
 
 /// Cleans up after dead runs.
-fn sweep(root: &Path) -> Vec<anyhow::Error> {
+fn clean_up_dead_runs(root: &Path) -> Vec<anyhow::Error> {
     let mut problems = Vec::new();
     for dir in files::entries(root) {
-        let read = std::fs::read(dir.join("run.json")).ok();
-        let Some(entry) = read.and_then(|text| serde_json::from_slice::<Entry>(&text).ok()) else {
-            continue;
-        };
-        if began(entry.pid) == Some(entry.began) {
+        let Ok(text) = std::fs::read(dir.join("run.json")) else { continue };
+        let Ok(entry) = serde_json::from_slice::<Entry>(&text) else { continue };
+        if process_start_time(entry.pid) == Some(entry.began) {
             continue;
         }
 
@@ -128,27 +126,33 @@ fn clean_up(dir: &Path, id: &str, out: &Path) -> Vec<anyhow::Error> {
     problems.extend(disk::unmount_all_below(out));
 
     let prefix = format!("{PREFIX}{id}-");
-    let mut run = |program: &str, args: &[&str]| {
-        problems.extend(call_blocking(program, args, "").err());
-    };
     for namespace in files::entries(Path::new("/run/netns")) {
         let name = namespace.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        if name.starts_with(&prefix) {
-            run("ip", &["netns", "del", &name]);
+        if !name.starts_with(&prefix) {
+            continue;
+        }
+        if let Err(error) = call_blocking("ip", &["netns", "del", &name], "") {
+            problems.push(error);
         }
     }
 
     for group in super::cgroup::hierarchies().iter().flat_map(|root| files::entries(root)) {
         let name = group.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        if name.starts_with(&prefix) {
-            let removed = std::fs::remove_dir(&group);
-            problems.extend(removed.with_context(|| group.display().to_string()).err());
+        if !name.starts_with(&prefix) {
+            continue;
+        }
+        if let Err(error) = std::fs::remove_dir(&group).with_context(|| group.display().to_string())
+        {
+            problems.push(error);
         }
     }
 
-    if problems.is_empty() {
-        let removed = std::fs::remove_dir_all(dir);
-        problems.extend(removed.with_context(|| dir.display().to_string()).err());
+    // Keep the registry entry after a failure, so that a later run tries the cleanup again.
+    if !problems.is_empty() {
+        return problems;
+    }
+    if let Err(error) = std::fs::remove_dir_all(dir).with_context(|| dir.display().to_string()) {
+        problems.push(error);
     }
 
     problems
@@ -156,25 +160,27 @@ fn clean_up(dir: &Path, id: &str, out: &Path) -> Vec<anyhow::Error> {
 
 /// Kills the registered processes whose PIDs have not been reused.
 fn end_processes(dir: &Path) {
-    let mut killed = Vec::new();
+    let mut killed_processes = Vec::new();
     for file in files::entries(dir).into_iter().filter(|file| file.extension().is_some()) {
         let pid = file.file_stem().and_then(|stem| stem.to_string_lossy().parse::<u32>().ok());
         let start_time =
             std::fs::read_to_string(&file).ok().and_then(|text| text.parse::<u64>().ok());
         let (Some(pid), Some(start_time)) = (pid, start_time) else { continue };
-        if began(pid) != Some(start_time) {
+        if process_start_time(pid) != Some(start_time) {
             continue;
         }
 
         if let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw)
             && kill_process(target, Signal::KILL).is_ok()
         {
-            killed.push((pid, start_time));
+            killed_processes.push((pid, start_time));
         }
     }
 
     files::wait_until(std::time::Duration::from_secs(60), || {
-        killed.iter().all(|(pid, start_time)| began(*pid) != Some(*start_time))
+        killed_processes
+            .iter()
+            .all(|(pid, start_time)| process_start_time(*pid) != Some(*start_time))
     });
 }
 
@@ -213,12 +219,14 @@ mod tests {
     #[test]
     fn process_is_identified_by_its_start_time() {
         let mut child = Command::new("sleep").arg("600").spawn().unwrap();
-        let began_at = began(child.id());
-        assert!(began_at.is_some() && began_at >= began(std::process::id()));
+        let began_at = process_start_time(child.id());
+        assert!(began_at.is_some() && began_at >= process_start_time(std::process::id()));
 
         child.kill().unwrap();
-        files::wait_until(std::time::Duration::from_secs(60), || began(child.id()).is_none());
-        assert_eq!(began(child.id()), None, "dead, and not yet waited for");
+        files::wait_until(std::time::Duration::from_secs(60), || {
+            process_start_time(child.id()).is_none()
+        });
+        assert_eq!(process_start_time(child.id()), None, "dead, and not yet waited for");
         child.wait().unwrap();
     }
 }

@@ -21,6 +21,9 @@ use super::network::Network;
 /// Environment variable that selects the injected bug in builds that include them.
 pub(crate) const BUG_ENV: &str = "HOLDFAST_INJECT_BUG";
 
+/// The value of `Server::pid` while there is no server process.
+pub(super) const NO_PID: u32 = 0;
+
 /// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time allowed for a clean stop: `TimeoutStopSec` of the packaged unit.
@@ -109,7 +112,7 @@ impl Server {
 
     /// Returns the PID of the server process, if there is one.
     pub fn pid(&self) -> Option<u32> {
-        Some(self.pid.load(Ordering::SeqCst)).filter(|pid| *pid != 0)
+        Some(self.pid.load(Ordering::SeqCst)).filter(|pid| *pid != NO_PID)
     }
 
     pub fn data_dir(&self) -> PathBuf {
@@ -136,13 +139,17 @@ impl Server {
 
     /// Returns the log output after the byte offset `length`.
     pub fn log_since(&self, length: u64) -> String {
-        let mut bytes = Vec::new();
-        let read = std::fs::File::open(self.log_path()).and_then(|mut file| {
-            file.seek(SeekFrom::Start(length))?;
-            file.read_to_end(&mut bytes)
-        });
         // The log does not exist before the first start.
-        read.map(|_| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
+        let Ok(mut file) = std::fs::File::open(self.log_path()) else { return String::new() };
+        if file.seek(SeekFrom::Start(length)).is_err() {
+            return String::new();
+        }
+
+        let mut bytes = Vec::new();
+        match file.read_to_end(&mut bytes) {
+            Ok(_) => String::from_utf8_lossy(&bytes).into_owned(),
+            Err(_) => String::new(),
+        }
     }
 
     /// Returns the parsed log lines after the byte offset `length`.
@@ -174,8 +181,9 @@ impl Server {
     fn command_prefix(&self) -> Vec<String> {
         let mut words = Vec::new();
         if !self.groups.is_empty() {
-            // Join the cgroups before anything is allocated: memory is charged to the cgroup in
-            // which it is first touched.
+            // The script writes its own PID to each file before `--`, which joins the cgroups, and
+            // then executes the remaining arguments. Joining must come first, because memory is
+            // charged to the cgroup in which it is first touched.
             let enter =
                 "while [ \"$1\" != -- ]; do echo $$ > \"$1\"; shift; done; shift; exec \"$@\"";
             words.extend(["sh", "-c", enter, "sh"].map(str::to_owned));
@@ -183,7 +191,9 @@ impl Server {
             words.push("--".to_owned());
         }
 
-        words.extend(self.network.iter().flat_map(Network::enter));
+        if let Some(network) = &self.network {
+            words.extend(network.enter());
+        }
         words
     }
 
@@ -198,8 +208,11 @@ impl Server {
         }
 
         let path = self.log_path();
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(&path);
-        let log = log.with_context(|| path.display().to_string())?;
+        let log = std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&path)
+            .with_context(|| path.display().to_string())?;
 
         let mut words = self.command_prefix();
         words.push(self.program.display().to_string());
@@ -209,15 +222,16 @@ impl Server {
         let mut command = Command::new(program);
         command.args(arguments);
 
-        // Only the file may configure the server. The injected bug's variable is not configuration
-        // (see `controls`).
+        // Remove inherited `HOLDFAST_` variables, so that only the configuration file configures
+        // the server. Keep the variable that selects the injected bug, which the controls set (see
+        // `controls`).
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("HOLDFAST_") && name != BUG_ENV {
                 command.env_remove(name);
             }
         }
-        // Without root, the proxy must identify the owner of a connection and strace must be able
-        // to attach.
+        // Allow other processes to inspect the server. In a run without root, the proxy needs this
+        // to find out which server owns a connection, and strace needs it to attach.
         command.env(holdfast_core::hardening::ALLOW_TRACING, "1");
 
         let clock = self.clock.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
@@ -261,11 +275,11 @@ impl Server {
         let mut process = self.process.lock().await;
         let Some(child) = process.as_mut() else { return Ok(None) };
         match tokio::time::timeout(limit, wait_keeping_stdin(child)).await {
-            Ok(ended) => {
-                let ended = ended.context("waiting for a server")?;
-                self.pid.store(0, Ordering::SeqCst);
+            Ok(status) => {
+                let status = status.context("waiting for a server")?;
+                self.pid.store(NO_PID, Ordering::SeqCst);
                 *process = None;
-                Ok(Some(ended))
+                Ok(Some(status))
             }
             Err(_) => bail!("the server of host {} is still running after {limit:?}", self.host),
         }
@@ -276,18 +290,19 @@ impl Server {
         let Ok(mut process) = self.process.try_lock() else { return Ok(None) };
         let Some(child) = process.as_mut() else { return Ok(None) };
 
-        let ended = child.try_wait().context("a server's state")?;
-        if ended.is_some() {
-            self.pid.store(0, Ordering::SeqCst);
+        let status = child.try_wait().context("a server's state")?;
+        if status.is_some() {
+            self.pid.store(NO_PID, Ordering::SeqCst);
             *process = None;
         }
-        Ok(ended)
+        Ok(status)
     }
 
     /// Sends SIGKILL and waits for the process to exit.
     pub async fn kill(&self) -> anyhow::Result<()> {
         self.signal(Signal::KILL);
-        self.wait_ended(Duration::from_secs(30)).await.map(drop)
+        self.wait_ended(Duration::from_secs(30)).await?;
+        Ok(())
     }
 
     /// Sends SIGTERM and waits for the process to exit with code 0.
@@ -301,9 +316,9 @@ impl Server {
         }
     }
 
-    /// Like [`Self::stop`], but abandons a process that has exited and that the kernel cannot
-    /// remove, as systemd does after its timeout. A frozen FUSE mount keeps a process in that
-    /// state.
+    /// Like [`Self::stop`], but stops waiting if the process has exited and the kernel cannot
+    /// remove it, which happens while a FUSE mount that it uses is frozen. systemd abandons the
+    /// process too after its timeout.
     pub async fn stop_or_abandon(&self) -> anyhow::Result<()> {
         let Some(pid) = self.pid() else { return Ok(()) };
         let is_stuck = async {
@@ -322,7 +337,7 @@ impl Server {
 
         tracing::warn!("node {} has exited, but its process remains; abandoning it", self.id());
         *self.process.lock().await = None;
-        self.pid.store(0, Ordering::SeqCst);
+        self.pid.store(NO_PID, Ordering::SeqCst);
         Ok(())
     }
 
@@ -337,7 +352,8 @@ impl Server {
             if let Some(status) = self.ended().await? {
                 bail!("node {} did not start ({status}): {}", self.id(), self.last_line());
             }
-            if http_get(&self.addresses.http, "/livez").await.is_ok_and(|(code, _)| code == 200) {
+            let liveness = http_get(&self.addresses.http, "/livez").await;
+            if liveness.is_ok_and(|response| response.status == 200) {
                 return Ok(());
             }
             if Instant::now() >= deadline {

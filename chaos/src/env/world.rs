@@ -62,12 +62,18 @@ struct WorldParts {
 
 /// The PIDs of all hosts, which the proxy uses to identify the source of a connection.
 #[derive(Debug)]
-struct Processes(Vec<(u64, Arc<AtomicU32>)>);
+struct Processes {
+    pids_by_host: Vec<(u64, Arc<AtomicU32>)>,
+}
 
 impl Source for Processes {
     fn host_of(&self, from: std::net::SocketAddr, to: std::net::SocketAddr) -> Option<u64> {
-        let processes = self.0.iter().map(|(host, pid)| (*host, pid.load(Ordering::SeqCst)));
-        super::proxy::process_of(from, to, processes.filter(|(_, pid)| *pid != 0))
+        let processes = self
+            .pids_by_host
+            .iter()
+            .map(|(host, pid)| (*host, pid.load(Ordering::SeqCst)))
+            .filter(|(_, pid)| *pid != super::server::NO_PID);
+        super::proxy::process_of(from, to, processes)
     }
 }
 
@@ -93,7 +99,7 @@ fn settings() -> toml::Table {
 static CLAIMS: Mutex<Vec<Claim>> = Mutex::new(Vec::new());
 
 /// Reserves a loopback port that is neither in use nor reserved.
-fn free_port() -> anyhow::Result<String> {
+fn reserve_port() -> anyhow::Result<String> {
     let (port, claim) = choose_one()?;
     CLAIMS.lock().unwrap_or_else(PoisonError::into_inner).push(claim);
     Ok(format!("127.0.0.1:{port}"))
@@ -138,11 +144,13 @@ impl World {
         let proxy = (!plan.isolated).then(Arc::<Proxy>::default);
 
         let mut servers = Vec::new();
+
+        // The additional host is the spare.
         for host in 1..=plan.nodes + 1 {
             plan.interrupt.check()?;
             let server = match &switch {
-                Some(switch) => Self::host(plan, registry, switch, host)?,
-                None => Self::process(plan, proxy.as_deref(), host)?,
+                Some(switch) => Self::create_isolated_host(plan, registry, switch, host)?,
+                None => Self::create_process_host(plan, proxy.as_deref(), host)?,
             };
             servers.push(server);
         }
@@ -164,9 +172,12 @@ impl World {
 
     /// Gives each host a name server, and makes the servers reach each other by name.
     fn start_name_servers(registry: &Registry, servers: &mut [Server]) -> anyhow::Result<()> {
-        let record =
-            |server: &Server| Some((server.host, server.network.as_ref()?.address.clone()));
-        let records: Vec<_> = servers.iter().filter_map(record).collect();
+        let records: Vec<_> = servers
+            .iter()
+            .filter_map(|server: &Server| {
+                Some((server.host, server.network.as_ref()?.address.clone()))
+            })
+            .collect();
 
         for server in servers {
             let network = server.network.as_ref().context("a host without a network")?;
@@ -178,7 +189,7 @@ impl World {
     }
 
     /// Creates a host with its own network namespace and disk.
-    fn host(
+    fn create_isolated_host(
         plan: &WorldConfig,
         registry: &Registry,
         switch: &Switch,
@@ -220,22 +231,31 @@ impl World {
     }
 
     /// Creates a host that is a plain process on loopback, behind the proxy.
-    fn process(plan: &WorldConfig, proxy: Option<&Proxy>, host: u64) -> anyhow::Result<Server> {
+    fn create_process_host(
+        plan: &WorldConfig,
+        proxy: Option<&Proxy>,
+        host: u64,
+    ) -> anyhow::Result<Server> {
         let dir = plan.out.join(format!("host-{host}"));
         std::fs::create_dir_all(dir.join("disk")).context("a host's directory")?;
 
-        let client_listen = free_port()?;
-        let peer_listen = free_port()?;
-        let http = free_port()?;
-        let portal_listen = free_port()?;
-        let unlock = free_port()?;
+        let client_listen = reserve_port()?;
+        let peer_listen = reserve_port()?;
+        let http = reserve_port()?;
+        let portal_listen = reserve_port()?;
+        let unlock = reserve_port()?;
 
-        let proxied = |listen: &String, servers: bool| {
-            proxy.map_or_else(|| Ok(listen.clone()), |proxy| proxy.port(host, listen, servers))
+        let bind_proxy_port = |listen: &String, is_peer_port: bool| {
+            proxy.map_or_else(
+                || Ok(listen.clone()),
+                |proxy| proxy.bind_port(host, listen, is_peer_port),
+            )
         };
-        let client = proxied(&client_listen, false)?;
-        let peer = proxied(&peer_listen, true)?;
-        let portal = proxied(&portal_listen, false)?;
+        let proxied_for_clients = |listen: &String| bind_proxy_port(listen, false);
+        let proxied_for_peers = |listen: &String| bind_proxy_port(listen, true);
+        let client = proxied_for_clients(&client_listen)?;
+        let peer = proxied_for_peers(&peer_listen)?;
+        let portal = proxied_for_clients(&portal_listen)?;
 
         let addresses = Addresses {
             client,
@@ -253,8 +273,9 @@ impl World {
     /// Starts the proxy, if there is one.
     pub(super) fn start_proxy(&self) -> anyhow::Result<()> {
         let Some(proxy) = &self.proxy else { return Ok(()) };
-        let hosts = self.all().map(|server| (server.host, Arc::clone(&server.pid)));
-        let source: Arc<dyn Source> = Arc::new(Processes(hosts.collect()));
+        let pids_by_host =
+            self.all().map(|server| (server.host, Arc::clone(&server.pid))).collect();
+        let source: Arc<dyn Source> = Arc::new(Processes { pids_by_host });
         proxy.start(&source)
     }
 
@@ -294,7 +315,7 @@ impl World {
 
     /// Sets the recorder for all later events.
     pub fn set_recorder(&self, recorder: Arc<Recorder>) {
-        // The first recorder is kept.
+        // If a recorder is already set, it is kept and the new one is dropped.
         drop(self.recorder.set(recorder));
     }
 
@@ -305,8 +326,20 @@ impl World {
         }
     }
 
+    /// Records an anomaly that was found outside the operations.
+    pub(crate) fn record_anomaly(&self, checker: &str, description: String) {
+        let bad = true;
+        self.record_finding(checker, bad, description);
+    }
+
+    /// Records that a check outside the operations found no anomaly.
+    pub(crate) fn record_clean_result(&self, checker: &str, description: String) {
+        let bad = false;
+        self.record_finding(checker, bad, description);
+    }
+
     /// Records a finding made outside the operations.
-    pub(crate) fn finding(&self, checker: &str, bad: bool, description: String) {
+    pub(crate) fn record_finding(&self, checker: &str, bad: bool, description: String) {
         if bad {
             tracing::error!("{checker}: {description}");
         }
@@ -330,7 +363,9 @@ impl World {
 
         let mut problems = Vec::new();
         for server in self.all() {
-            problems.extend(server.kill().await.err());
+            if let Err(error) = server.kill().await {
+                problems.push(error);
+            }
         }
         problems.extend(self.close());
 
@@ -341,7 +376,12 @@ impl World {
     }
 
     fn close(&self) -> Vec<anyhow::Error> {
-        if self.closed.swap(true, Ordering::SeqCst) { Vec::new() } else { self.registry.close() }
+        let was_closed = self.closed.swap(true, Ordering::SeqCst);
+        if was_closed {
+            return Vec::new();
+        }
+
+        self.registry.close()
     }
 }
 
@@ -357,7 +397,11 @@ impl Drop for World {
 /// the `PATH`.
 pub(crate) fn find_server_binary() -> Option<PathBuf> {
     let executable = std::env::current_exe().ok()?;
-    let dirs = executable.ancestors().skip(1).take(2);
-    let sibling = dirs.map(|dir| dir.join("holdfast")).find(|path| path.is_file());
+    let sibling = executable
+        .ancestors()
+        .skip(1)
+        .take(2)
+        .map(|dir| dir.join("holdfast"))
+        .find(|path| path.is_file());
     sibling.or_else(|| find("holdfast"))
 }

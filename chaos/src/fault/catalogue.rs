@@ -83,15 +83,22 @@ pub fn find_kind(name: &str) -> Option<&'static Kind> {
 
 /// Returns the kinds that match a list of names and groups, or all kinds if the list is empty.
 pub fn select_kinds(names: &[String]) -> Result<Vec<&'static Kind>, String> {
-    if let Some(unknown) = names
-        .iter()
-        .find(|name| !CATALOGUE.iter().any(|kind| kind.name == *name || kind.group == *name))
-    {
-        return Err(format!("there is no fault {unknown:?}; `holdfast-chaos list` shows all"));
+    for name in names {
+        if !CATALOGUE.iter().any(|kind| has_name_or_group(kind, name)) {
+            return Err(format!("there is no fault {name:?}; `holdfast-chaos list` shows all"));
+        }
     }
 
-    let named = |kind: &&Kind| names.iter().any(|name| kind.name == name || kind.group == name);
-    Ok(CATALOGUE.iter().filter(|kind| names.is_empty() || named(kind)).collect())
+    let kinds = CATALOGUE
+        .iter()
+        .filter(|kind| names.is_empty() || names.iter().any(|name| has_name_or_group(kind, name)))
+        .collect();
+    Ok(kinds)
+}
+
+/// Returns whether `name` is the name of a kind or of its group.
+fn has_name_or_group(kind: &Kind, name: &str) -> bool {
+    kind.name == name || kind.group == name
 }
 
 const NET: &[Need] = &[Need::Hosts, Need::Nft];
@@ -108,15 +115,18 @@ const GROUPS: &[Need] = &[Need::Hosts, Need::Groups];
 const STRACE: &[Need] = &[Need::Strace];
 const CLOCK: &[Need] = &[Need::FakeTime];
 
-/// An unresponsive server costs an election of at most about two seconds, plus the client's own
-/// timeout.
+/// The default outage bound, in seconds. An unresponsive server causes an election, which takes at
+/// most about two seconds, and the client first has to wait for its own timeout.
 const BOUND: Option<u64> = Some(5);
-/// A leader with a slow disk may take about two seconds to give up leadership
-/// (`src/replication/raft/guard/leader_health.rs`), and only then is a new leader elected.
+/// The outage bound for disk faults. A leader with a slow disk may take about two seconds to give
+/// up leadership (`src/replication/raft/guard/leader_health.rs`), and only then is a new leader
+/// elected.
 const SLOW: Option<u64> = Some(10);
-/// Across sites, an election and the first commit take about twelve round trips.
+/// The outage bound for servers in distant sites, where an election and the first commit take about
+/// twelve round trips.
 const DISTANT: Option<u64> = Some(10);
-/// The duration of a fault across sites. It exceeds the bound, so that a longer outage is noticed.
+/// The duration of a fault across sites. It exceeds [`DISTANT`], because healing the fault earlier
+/// would end an outage before it could violate that bound.
 const DISTANT_HOLD: HoldRange = hold(11_000, 20_000);
 /// No availability is guaranteed while several servers are faulty at once.
 const FREE: Option<u64> = None;

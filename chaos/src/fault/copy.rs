@@ -7,12 +7,18 @@ use anyhow::Context as _;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 
-use super::{Fault, Injection, Step, TargetSelector, mark_at_risk, restart_stopped, targets};
+use super::{
+    Fault, Injection, Step, TargetSelector, Targets, mark_at_risk, restart_stopped, select_targets,
+};
 use crate::env::command::call;
 use crate::env::{AUDITOR, Server, World};
 
 /// Runs `holdfast backup` to freeze or thaw a server.
-async fn backup_writer(world: &World, server: &Server, args: &[&str]) -> anyhow::Result<String> {
+async fn run_backup_command(
+    world: &World,
+    server: &Server,
+    args: &[&str],
+) -> anyhow::Result<String> {
     let config = server.config_path().display().to_string();
     world.holdfast(&[&["backup"], args, &["--config", &config]].concat()).await
 }
@@ -21,10 +27,11 @@ fn is_frozen(server: &Server) -> bool {
     server.data_dir().join("FROZEN").exists()
 }
 
-async fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
+async fn replace_with_copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     let [from, to] = [from, to].map(|path| path.display().to_string());
     call("rm", &["-rf", &to]).await?;
-    call("cp", &["-a", &from, &to]).await.map(drop)
+    call("cp", &["-a", &from, &to]).await?;
+    Ok(())
 }
 
 /// Freezes a server and thaws it later.
@@ -33,22 +40,23 @@ pub(crate) struct Freeze(pub(crate) TargetSelector);
 impl Fault for Freeze {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, self.0, rng).await?;
-            for server in &hit {
-                if let Err(error) = backup_writer(world, server, &["freeze", "--for", "60s"]).await
+            let Targets { servers, name: target } = select_targets(world, self.0, rng).await?;
+            for server in &servers {
+                if let Err(error) =
+                    run_backup_command(world, server, &["freeze", "--for", "60s"]).await
                 {
                     return Ok(Injection::skipped(
-                        &hit,
+                        &servers,
                         target,
                         format!("the server refused to freeze: {error}"),
                     ));
                 }
             }
 
-            Ok(if hit.iter().all(|server| is_frozen(server)) {
-                Injection::observed(&hit, target, "FROZEN is in its data directory")
+            Ok(if servers.iter().all(|server| is_frozen(server)) {
+                Injection::observed(&servers, target, "FROZEN is in its data directory")
             } else {
-                Injection::unobserved(&hit, target, "FROZEN is not in its data directory")
+                Injection::unobserved(&servers, target, "FROZEN is not in its data directory")
             })
         })
     }
@@ -56,7 +64,7 @@ impl Fault for Freeze {
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
             for server in world.servers().iter().filter(|server| is_frozen(server)) {
-                backup_writer(world, server, &["thaw"]).await?;
+                run_backup_command(world, server, &["thaw"]).await?;
             }
             restart_stopped(world).await
         })
@@ -73,41 +81,45 @@ impl DiskRollback {
 
     /// Replaces the data directory of a stopped server with its copy.
     async fn put_back(server: &Server) -> anyhow::Result<()> {
-        copy(&Self::copy_dir(server), &server.data_dir()).await?;
-        // A restored disk image is durable. Without a sync, a later power failure would destroy
-        // files that the server had synced before the copy was taken.
-        call("sync", &["--file-system", &server.data_dir().display().to_string()]).await.map(drop)
+        replace_with_copy(&Self::copy_dir(server), &server.data_dir()).await?;
+        // Sync the copied files, because a restored disk image would be durable too. Otherwise a
+        // later power failure would destroy files that the server had synced before the copy was
+        // taken.
+        call("sync", &["--file-system", &server.data_dir().display().to_string()]).await?;
+        Ok(())
     }
 }
 
 impl Fault for DiskRollback {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, TargetSelector::Follower, rng).await?;
-            let Some(server) = hit.first() else {
-                return Ok(Injection::skipped(&hit, target, "there is no follower"));
+            let Targets { servers, name: target } =
+                select_targets(world, TargetSelector::Follower, rng).await?;
+            let Some(server) = servers.first() else {
+                return Ok(Injection::skipped(&servers, target, "there is no follower"));
             };
 
-            if let Err(error) = backup_writer(world, server, &["freeze", "--for", "60s"]).await {
+            if let Err(error) = run_backup_command(world, server, &["freeze", "--for", "60s"]).await
+            {
                 return Ok(Injection::skipped(
-                    &hit,
+                    &servers,
                     target,
                     format!("the server refused to freeze: {error}"),
                 ));
             }
 
             let copy_dir = Self::copy_dir(server);
-            copy(&server.data_dir(), &copy_dir).await?;
-            backup_writer(world, server, &["thaw"]).await?;
+            replace_with_copy(&server.data_dir(), &copy_dir).await?;
+            run_backup_command(world, server, &["thaw"]).await?;
 
             // Let the server acknowledge further entries, which the copy lacks.
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-            mark_at_risk(&hit);
+            mark_at_risk(&servers);
             server.kill().await?;
             Self::put_back(server).await?;
 
             Ok(Injection::observed(
-                &hit,
+                &servers,
                 target,
                 "it was killed, and has the files of a second before",
             ))
@@ -119,7 +131,8 @@ impl Fault for DiskRollback {
     }
 }
 
-/// Rolls a majority back to copies. The newest log is kept, so no acknowledged write may be lost.
+/// Rolls a majority of the servers back to earlier copies of their disks. The server with the
+/// newest log keeps its data, so no acknowledged write may be lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClusterRollback {
     /// The newest disk is marked as a copy too, so the servers continue automatically.
@@ -133,6 +146,7 @@ pub(crate) enum ClusterRollback {
 impl ClusterRollback {
     /// Kills the servers, puts their copies back, and continues the cluster.
     async fn roll_back(self, world: &World, servers: &[&Server]) -> anyhow::Result<()> {
+        // Signal all servers before waiting for any, so that they stop at nearly the same time.
         for server in servers {
             server.signal(Signal::KILL);
         }
@@ -142,7 +156,8 @@ impl ClusterRollback {
         for &server in servers {
             server.kill().await?;
             let to = dir.path().join(server.host.to_string());
-            logs.push((Backup::recover(world, server, &to).await?, server));
+            let end = Backup::recover(world, server, &to).await?;
+            logs.push((end, server));
         }
         logs.sort_by_key(|(end, _)| *end);
 
@@ -151,42 +166,49 @@ impl ClusterRollback {
             DiskRollback::put_back(server).await?;
         }
         if self != Self::OneIntact {
+            // The `FROZEN` file marks a data directory as a copy. Add it to the newest disk, whose
+            // data is otherwise kept.
             let marker = DiskRollback::copy_dir(newest).join("FROZEN");
-            copy(&marker, &newest.data_dir().join("FROZEN")).await?;
+            replace_with_copy(&marker, &newest.data_dir().join("FROZEN")).await?;
         }
 
-        for (_, server) in logs.iter().skip(usize::from(self == Self::OneMissing)) {
+        let missing_servers = usize::from(self == Self::OneMissing);
+        for (_, server) in logs.iter().skip(missing_servers) {
             world.start(server).await?;
         }
         if self != Self::All {
-            backup_writer(world, newest, &["resume", "--yes"]).await?;
+            run_backup_command(world, newest, &["resume", "--yes"]).await?;
         }
         restart_stopped(world).await?;
         world.leader(super::LEADER_TIMEOUT).await?;
 
         let unseal = ["root-key", "unseal", "--auto"];
-        anyhow::ensure!(world.holdfast(&unseal).await.is_err(), "unsealed without a confirmation");
+        let early_unseal = world.holdfast(&unseal).await;
+        anyhow::ensure!(early_unseal.is_err(), "unsealed without a confirmation");
+
         world.confirm_restore().await?;
-        world.holdfast(&unseal).await.map(drop)
+        world.holdfast(&unseal).await?;
+        Ok(())
     }
 }
 
 impl Fault for ClusterRollback {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, TargetSelector::All, rng).await?;
-            for server in &hit {
-                if let Err(error) = backup_writer(world, server, &["freeze"]).await {
+            let Targets { servers, name: target } =
+                select_targets(world, TargetSelector::All, rng).await?;
+            for server in &servers {
+                if let Err(error) = run_backup_command(world, server, &["freeze"]).await {
                     let reason = format!("the server refused to freeze: {error}");
-                    return Ok(Injection::skipped(&hit, target, reason));
+                    return Ok(Injection::skipped(&servers, target, reason));
                 }
-                copy(&server.data_dir(), &DiskRollback::copy_dir(server)).await?;
-                backup_writer(world, server, &["thaw"]).await?;
+                replace_with_copy(&server.data_dir(), &DiskRollback::copy_dir(server)).await?;
+                run_backup_command(world, server, &["thaw"]).await?;
             }
 
-            mark_at_risk(&hit);
-            self.roll_back(world, &hit).await?;
-            Ok(Injection::observed(&hit, target, "the cluster continued from the newest log"))
+            mark_at_risk(&servers);
+            self.roll_back(world, &servers).await?;
+            Ok(Injection::observed(&servers, target, "the cluster continued from the newest log"))
         })
     }
 
@@ -208,16 +230,15 @@ pub(crate) struct Backup;
 impl Backup {
     /// Takes a backup after a checkpoint was signed, and verifies the backup against that
     /// checkpoint.
-    async fn take(world: &World, dir: &Path) -> anyhow::Result<()> {
+    async fn take_and_verify(world: &World, dir: &Path) -> anyhow::Result<()> {
         let [checkpoint, backup] =
             ["checkpoint", "backup"].map(|name| dir.join(name).display().to_string());
         world.holdfast_as(AUDITOR, &["audit", "checkpoint", "--out", &checkpoint]).await?;
         world.holdfast(&["backup", "create", "--to", &backup]).await?;
 
-        let verified =
+        let report =
             world.backup_command(&["verify", &backup, "--checkpoints", &checkpoint]).await?;
-        let missing =
-            verified.pointer("/missing/audit_records").and_then(serde_json::Value::as_u64);
+        let missing = report.pointer("/missing/audit_records").and_then(serde_json::Value::as_u64);
         anyhow::ensure!(missing == Some(0), "{missing:?} records are missing that were signed");
         Ok(())
     }
@@ -226,12 +247,12 @@ impl Backup {
     /// last log entry.
     async fn recover(world: &World, server: &Server, to: &Path) -> anyhow::Result<LogEnd> {
         let [data, to] = [server.data_dir(), to.to_owned()].map(|path| path.display().to_string());
-        let recovered = world.backup_command(&["from-data-dir", &data, "--to", &to]).await?;
+        let report = world.backup_command(&["from-data-dir", &data, "--to", &to]).await?;
         world.backup_command(&["verify", &to]).await?;
 
-        let number = |name| recovered.get(name).and_then(serde_json::Value::as_u64);
-        let position = number("log_term").zip(number("log_index"));
-        let (term, index) = position.context("a recovery without a position")?;
+        let read_number = |name| report.get(name).and_then(serde_json::Value::as_u64);
+        let term = read_number("log_term").context("a recovery without a position")?;
+        let index = read_number("log_index").context("a recovery without a position")?;
         Ok(LogEnd { term, index })
     }
 }
@@ -239,26 +260,29 @@ impl Backup {
 impl Fault for Backup {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, TargetSelector::Follower, rng).await?;
-            let Some(server) = hit.first() else {
-                return Ok(Injection::skipped(&hit, target, "there is no follower"));
+            let Targets { servers, name: target } =
+                select_targets(world, TargetSelector::Follower, rng).await?;
+            let Some(server) = servers.first() else {
+                return Ok(Injection::skipped(&servers, target, "there is no follower"));
             };
 
             let dir = tempfile::tempdir_in(world.out())?;
-            let taken = Self::take(world, dir.path()).await;
+            let live_backup = Self::take_and_verify(world, dir.path()).await;
 
-            mark_at_risk(&hit);
+            mark_at_risk(&servers);
             server.kill().await?;
-            let outcome = match taken {
-                Ok(()) => Self::recover(world, server, &dir.path().join("disk")).await.map(drop),
-                failed => failed,
+            let error = match live_backup {
+                Ok(()) => Self::recover(world, server, &dir.path().join("disk")).await.err(),
+                Err(error) => Some(error),
             };
 
-            let problem = outcome.as_ref().err().map(|error| format!("{error:#}"));
-            let success =
-                "the backup is intact, and so is one from the disk of a killed server".to_owned();
-            world.finding("backup", outcome.is_err(), problem.unwrap_or(success));
-            Ok(Injection::observed(&hit, target, "it was killed after a backup"))
+            let description = match &error {
+                Some(error) => format!("{error:#}"),
+                None => "the backup is intact, and so is one from the disk of a killed server"
+                    .to_owned(),
+            };
+            world.record_finding("backup", error.is_some(), description);
+            Ok(Injection::observed(&servers, target, "it was killed after a backup"))
         })
     }
 
@@ -274,19 +298,21 @@ pub(crate) struct Restore;
 impl Fault for Restore {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, TargetSelector::All, rng).await?;
-            mark_at_risk(&hit);
-            let mut event = Injection::observed(&hit, target, "");
-            for server in &hit {
+            let Targets { servers, name: target } =
+                select_targets(world, TargetSelector::All, rng).await?;
+            mark_at_risk(&servers);
+            let mut injection = Injection::observed(&servers, target, "");
+            for server in &servers {
                 server.signal(Signal::KILL);
             }
 
             let dir = tempfile::tempdir_in(world.out())?;
-            // As in an election, the higher term wins, then the longer log. That log contains every
-            // acknowledged entry, provided that a majority of the disks is usable.
+            // Find the newest log. Logs are compared as in an election: the higher term wins, then
+            // the longer log. The newest log contains every acknowledged entry, provided that a
+            // majority of the disks is usable.
             let mut newest = (LogEnd::default(), PathBuf::new());
             let mut unusable = Vec::new();
-            for server in &hit {
+            for server in &servers {
                 server.kill().await?;
                 let to = dir.path().join(server.host.to_string());
                 match Backup::recover(world, server, &to).await {
@@ -294,28 +320,29 @@ impl Fault for Restore {
                     Err(error) => unusable.push(format!("node {}: {error:#}", server.id())),
                 }
             }
-            anyhow::ensure!(unusable.len() * 2 < hit.len(), "unusable disks: {unusable:?}");
+            anyhow::ensure!(unusable.len() * 2 < servers.len(), "unusable disks: {unusable:?}");
 
             for problem in unusable {
-                world.finding(
+                world.record_anomaly(
                     "backup",
-                    true,
                     format!("a healed server's disk is unusable: {problem}"),
                 );
             }
 
             let (LogEnd { term, index }, backup) = newest;
-            let (first, others) = hit.split_first().context("there is no server")?;
-            event.nodes.push(world.restore(first, &backup).await?);
+            let (first, others) = servers.split_first().context("there is no server")?;
+            let first_id = world.restore(first, &backup).await?;
+            injection.nodes.push(first_id);
             for other in others {
                 let id = world.reprovision(other).await?;
-                anyhow::ensure!(world.admit(id).await?, "node {id} could not join");
-                event.nodes.push(id);
+                let is_admitted = world.admit(id).await?;
+                anyhow::ensure!(is_admitted, "node {id} could not join");
+                injection.nodes.push(id);
             }
 
             let seen = format!("the cluster was restored to term {term}, log index {index}");
-            event.effect = crate::history::Effect::Installed { seen };
-            Ok(event)
+            injection.effect = crate::history::Effect::Installed { seen };
+            Ok(injection)
         })
     }
 

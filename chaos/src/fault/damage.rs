@@ -10,7 +10,9 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
-use super::{Fault, Injection, Step, TargetSelector, mark_at_risk, restart_stopped, targets};
+use super::{
+    Fault, Injection, Step, TargetSelector, Targets, mark_at_risk, restart_stopped, select_targets,
+};
 use crate::env::{LogLine, RECOVERY_TIMEOUT, Server, World, files};
 
 /// The kind of corruption.
@@ -33,8 +35,9 @@ pub(crate) enum Corruption {
 /// Corrupts the files of a stopped server.
 pub(crate) struct Damage(pub(crate) Corruption);
 
-/// Sizes in bytes of the segment header and, below, of the batch header.
+/// Size in bytes of the header of a WAL segment.
 const SEGMENT_HEADER_BYTES: usize = 512;
+/// Size in bytes of the header of a batch.
 const BATCH_HEADER_BYTES: usize = 32;
 const MAGIC: &[u8] = b"HFB1";
 /// Record type of a vote.
@@ -49,19 +52,19 @@ struct Batch {
     kind: u8,
 }
 
-fn batches_of(segment: &Path, bytes: &[u8]) -> Vec<Batch> {
+fn parse_batches(segment: &Path, bytes: &[u8]) -> Vec<Batch> {
     let mut batches = Vec::new();
     let mut at = SEGMENT_HEADER_BYTES;
+
+    // Read the batch header and one more byte, which is the type of the batch's first record. Bytes
+    // 4 to 7 of the header hold the length of the payload. Batches are aligned to 8 bytes.
     while let Some(head) =
         bytes.get(at..at + BATCH_HEADER_BYTES + 1).filter(|head| head.starts_with(MAGIC))
     {
-        let length = head.get(4..8).and_then(|length| length.try_into().ok());
-        let Some(length) = length.and_then(|field| usize::try_from(u32::from_le_bytes(field)).ok())
-        else {
-            break;
-        };
+        let Some(field) = head.get(4..8).and_then(|field| field.try_into().ok()) else { break };
+        let Ok(length) = usize::try_from(u32::from_le_bytes(field)) else { break };
 
-        let kind = head.last().copied().unwrap_or(0);
+        let Some(&kind) = head.last() else { break };
         let length = BATCH_HEADER_BYTES + length;
         batches.push(Batch { segment: segment.to_owned(), at, length, kind });
         at += length.next_multiple_of(8);
@@ -71,36 +74,37 @@ fn batches_of(segment: &Path, bytes: &[u8]) -> Vec<Batch> {
 }
 
 /// Returns all batches of a WAL, in order.
-fn batches(wal: &Path) -> anyhow::Result<Vec<Batch>> {
+fn read_batches(wal: &Path) -> anyhow::Result<Vec<Batch>> {
     let mut batches = Vec::new();
     for segment in files::entries(wal) {
         let bytes = std::fs::read(&segment).with_context(|| segment.display().to_string())?;
-        batches.extend(batches_of(&segment, &bytes));
+        batches.extend(parse_batches(&segment, &bytes));
     }
     Ok(batches)
 }
 
 /// Flips a bit in a file and reads it back. Returns a description of the old and new value.
-fn flip(path: &Path, at: usize) -> anyhow::Result<String> {
+fn flip_bit(path: &Path, offset: usize) -> anyhow::Result<String> {
     let mut bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
-    let byte = bytes.get_mut(at).with_context(|| format!("{} is too short", path.display()))?;
+    let byte = bytes.get_mut(offset).with_context(|| format!("{} is too short", path.display()))?;
     let before = *byte;
     *byte ^= 4;
     files::write(path, &bytes)?;
 
-    let after = std::fs::read(path)?.get(at).copied();
+    let after = std::fs::read(path)?.get(offset).copied();
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     match after {
         Some(after) if after != before => {
-            Ok(format!("byte {at} of {name} was {before:#04x} and is {after:#04x}"))
+            Ok(format!("byte {offset} of {name} was {before:#04x} and is {after:#04x}"))
         }
-        _ => bail!("byte {at} of {name} is as it was"),
+        _ => bail!("byte {offset} of {name} is as it was"),
     }
 }
 
 fn newest_snapshot(data: &Path) -> Option<PathBuf> {
-    let paths = files::entries(&data.join("snapshots"));
-    paths.into_iter().rfind(|path| path.extension().is_some_and(|ending| ending == "snap"))
+    files::entries(&data.join("snapshots"))
+        .into_iter()
+        .rfind(|path| path.extension().is_some_and(|ending| ending == "snap"))
 }
 
 /// Returns true if the server has published a snapshot.
@@ -109,29 +113,34 @@ pub(super) fn has_snapshot(server: &Server) -> bool {
 }
 
 /// Applies the corruption and describes it. Returns `None` if there is nothing to corrupt.
-fn harm(corruption: Corruption, data: &Path, rng: &mut StdRng) -> anyhow::Result<Option<String>> {
+fn apply_corruption(
+    corruption: Corruption,
+    data: &Path,
+    rng: &mut StdRng,
+) -> anyhow::Result<Option<String>> {
     match corruption {
         Corruption::Log => {
-            let wal_batches = batches(&data.join("wal"))?;
-            // Skip the last batches, where corruption could pass for a torn tail.
+            let wal_batches = read_batches(&data.join("wal"))?;
+            // Skip the last 20 batches, because the server could mistake corruption there for a
+            // torn tail.
             let Some(upper) = wal_batches.len().checked_sub(20).filter(|upper| *upper > 0) else {
                 return Ok(None);
             };
             let Some(batch) = wal_batches.get(rng.random_range(0..upper)) else { return Ok(None) };
-            flip(&batch.segment, batch.at + rng.random_range(BATCH_HEADER_BYTES..batch.length))
-                .map(Some)
+            let offset = batch.at + rng.random_range(BATCH_HEADER_BYTES..batch.length);
+            flip_bit(&batch.segment, offset).map(Some)
         }
         Corruption::Vote => {
-            let wal_batches = batches(&data.join("wal"))?;
+            let wal_batches = read_batches(&data.join("wal"))?;
             let Some(batch) = wal_batches.iter().rfind(|batch| batch.kind == VOTE) else {
                 return Ok(None);
             };
-            flip(&batch.segment, batch.at + BATCH_HEADER_BYTES + 8).map(Some)
+            flip_bit(&batch.segment, batch.at + BATCH_HEADER_BYTES + 8).map(Some)
         }
         Corruption::Snapshot => {
             let Some(path) = newest_snapshot(data) else { return Ok(None) };
             let length = usize::try_from(std::fs::metadata(&path)?.len())?;
-            flip(&path, rng.random_range(64.min(length - 1)..length)).map(Some)
+            flip_bit(&path, rng.random_range(64.min(length - 1)..length)).map(Some)
         }
         Corruption::StateStore => {
             let mut paths = files::all_below(&data.join("state"));
@@ -140,7 +149,7 @@ fn harm(corruption: Corruption, data: &Path, rng: &mut StdRng) -> anyhow::Result
             });
             let Some(path) = paths.choose(rng) else { return Ok(None) };
             let length = usize::try_from(std::fs::metadata(path)?.len())?;
-            flip(path, rng.random_range(0..length)).map(Some)
+            flip_bit(path, rng.random_range(0..length)).map(Some)
         }
         Corruption::NoStateStore => {
             let state_dir = data.join("state");
@@ -148,32 +157,36 @@ fn harm(corruption: Corruption, data: &Path, rng: &mut StdRng) -> anyhow::Result
             std::fs::remove_dir_all(&state_dir).context("deleting the state store")?;
             Ok(Some(format!("{count} files of the state store were deleted")))
         }
-        Corruption::TornTail => torn_tail(&data.join("wal"), rng),
+        Corruption::TornTail => append_torn_batch(&data.join("wal"), rng),
     }
 }
 
 /// Appends the start of a batch with the next number, like a write interrupted by a power failure.
-fn torn_tail(wal: &Path, rng: &mut StdRng) -> anyhow::Result<Option<String>> {
-    let wal_batches = batches(wal)?;
+fn append_torn_batch(wal: &Path, rng: &mut StdRng) -> anyhow::Result<Option<String>> {
+    let wal_batches = read_batches(wal)?;
     let Some(last) = wal_batches.last() else { return Ok(None) };
     let mut bytes = std::fs::read(&last.segment)?;
     let Some(mut torn) = bytes.get(last.at..last.at + last.length).map(<[u8]>::to_vec) else {
         return Ok(None);
     };
 
-    let number = torn.get(8..16).and_then(|number| number.try_into().ok());
-    let number = u64::from_le_bytes(number.context("a batch without a number")?) + 1;
+    // Bytes 8 to 15 of the header hold the batch number.
+    let field = torn
+        .get(8..16)
+        .and_then(|field| field.try_into().ok())
+        .context("a batch without a number")?;
+    let number = u64::from_le_bytes(field) + 1;
     torn.splice(8..16, number.to_le_bytes());
-    // The checksum is that of the copied batch, and the end is missing.
+    // Cut off the end of the batch. Its checksum is still that of the copied batch.
     torn.truncate(rng.random_range(9..torn.len()));
 
-    let at = last.at + last.length.next_multiple_of(8);
-    if bytes.len() < at + torn.len() {
+    let offset = last.at + last.length.next_multiple_of(8);
+    if bytes.len() < offset + torn.len() {
         return Ok(None);
     }
-    bytes.splice(at..at + torn.len(), torn.iter().copied());
+    bytes.splice(offset..offset + torn.len(), torn.iter().copied());
     files::write(&last.segment, &bytes)?;
-    Ok(Some(format!("{} bytes of batch {number} were written at offset {at}", torn.len())))
+    Ok(Some(format!("{} bytes of batch {number} were written at offset {offset}", torn.len())))
 }
 
 impl Damage {
@@ -188,18 +201,19 @@ impl Damage {
     /// evaluation of later ones.
     async fn observe_reaction(&self, world: &World, server: &Server) -> anyhow::Result<Reaction> {
         let log_offset = server.log_length();
-        world.registry().register_process(server.spawn().await?);
+        let pid = server.spawn().await?;
+        world.registry().register_process(pid);
 
         let refuses = matches!(self.0, Corruption::Log | Corruption::Vote);
-        let ended = if refuses {
+        let exit_status = if refuses {
             server.wait_ended(RECOVERY_TIMEOUT).await.ok().flatten()
         } else {
             self.wait_for_message(server, log_offset).await?
         };
 
         let lines = server.lines_since(log_offset);
-        let code = ended.map(|status| status.code());
-        let reaction = judge(self.0, code, &lines);
+        let code = exit_status.map(|status| status.code());
+        let reaction = judge_reaction(self.0, code, &lines);
 
         if refuses || code.is_some() {
             let replacement = world.replace(server).await?;
@@ -236,7 +250,7 @@ impl Damage {
                 return Ok(Some(status));
             }
 
-            let logged = judge(self.0, None, &server.lines_since(log_offset)).is_ok();
+            let logged = judge_reaction(self.0, None, &server.lines_since(log_offset)).is_ok();
             if logged || Instant::now() >= deadline {
                 return Ok(None);
             }
@@ -259,13 +273,15 @@ const EXIT_START_FAILED: i32 = 1;
 /// The last log message of a server that refuses to start.
 const REFUSAL_MESSAGE: &str = "the server can't start";
 
-/// Returns the exact log messages of which one must appear. For [`REFUSAL_MESSAGE`], returns the
-/// prefix of its error.
+/// Returns the log messages that show the documented reaction; one of them must appear verbatim. If
+/// the server must refuse to start, returns instead how the `error` field of its
+/// [`REFUSAL_MESSAGE`] line must begin.
 const fn expected_messages(harm: Corruption) -> &'static [&'static str] {
     match harm {
         Corruption::Log | Corruption::Vote => &["the log is damaged"],
         Corruption::Snapshot => &["skipping a damaged snapshot", "a published snapshot is damaged"],
-        // If the flipped bit is in no record, the expected reaction is the check of all records.
+        // The flipped bit may lie outside every record. The server then finds nothing to rebuild,
+        // and only logs that it checks all records.
         Corruption::StateStore => &[
             "the state store is discarded and rebuilt",
             "the state store was not closed cleanly: checking all its records",
@@ -280,12 +296,15 @@ const fn expected_messages(harm: Corruption) -> &'static [&'static str] {
 
 /// Compares a server's reaction with the expected one. `code` is `None` if the server is running,
 /// and `Some(None)` if a signal terminated it.
-fn judge(harm: Corruption, code: Option<Option<i32>>, lines: &[LogLine]) -> Reaction {
+fn judge_reaction(harm: Corruption, code: Option<Option<i32>>, lines: &[LogLine]) -> Reaction {
     let last = lines.last().map_or_else(|| "nothing".to_owned(), ToString::to_string);
     match (harm, code) {
         (Corruption::Log | Corruption::Vote, Some(Some(EXIT_START_FAILED))) => {
-            let refusal = lines.last().filter(|line| line.message == REFUSAL_MESSAGE);
-            let error = refusal.map(|line| line.field("error")).unwrap_or_default();
+            let error = lines
+                .last()
+                .filter(|line| line.message == REFUSAL_MESSAGE)
+                .map(|line| line.field("error"))
+                .unwrap_or_default();
             let names_cause =
                 expected_messages(harm).iter().any(|prefix| error.starts_with(prefix));
             if names_cause {
@@ -298,13 +317,11 @@ fn judge(harm: Corruption, code: Option<Option<i32>>, lines: &[LogLine]) -> Reac
             Err(format!("it should refuse to start, and runs; log: {last}"))
         }
         (_, Some(code)) => Err(format!("it ended with {code:?}: {last}")),
-        (_, None) => {
-            let logged =
-                lines.iter().find(|line| expected_messages(harm).contains(&line.message.as_str()));
-            logged
-                .map(|line| format!("it started: {line}"))
-                .ok_or_else(|| format!("it started without logging the corruption; log: {last}"))
-        }
+        (_, None) => lines
+            .iter()
+            .find(|line| expected_messages(harm).contains(&line.message.as_str()))
+            .map(|line| format!("it started: {line}"))
+            .ok_or_else(|| format!("it started without logging the corruption; log: {last}")),
     }
 }
 
@@ -316,23 +333,23 @@ impl Fault for Damage {
             } else {
                 TargetSelector::Any
             };
-            let (hit, target) = targets(world, selector, rng).await?;
-            let server = *hit.first().context("no target server")?;
+            let Targets { servers, name: target } = select_targets(world, selector, rng).await?;
+            let server = *servers.first().context("no target server")?;
 
-            mark_at_risk(&hit);
+            mark_at_risk(&servers);
             self.stop(server).await?;
-            let Some(damage) = harm(self.0, &server.data_dir(), rng)? else {
-                return Ok(Injection::skipped(&hit, target, "there is nothing yet to damage"));
+            let Some(damage) = apply_corruption(self.0, &server.data_dir(), rng)? else {
+                return Ok(Injection::skipped(&servers, target, "there is nothing yet to damage"));
             };
 
-            let event = Injection::observed(&hit, target, "");
+            let injection = Injection::observed(&servers, target, "");
             let reaction =
                 self.observe_reaction(world, server).await.with_context(|| damage.clone())?;
 
             let seen = format!("{damage}; {}", reaction_text(&reaction));
-            let description = format!("{:?} at {}: {seen}", self.0, event.target);
-            world.finding("damage", reaction.is_err(), description);
-            Ok(Injection { effect: crate::history::Effect::Installed { seen }, ..event })
+            let description = format!("{:?} at {}: {seen}", self.0, injection.target);
+            world.record_finding("damage", reaction.is_err(), description);
+            Ok(Injection { effect: crate::history::Effect::Installed { seen }, ..injection })
         })
     }
 
@@ -366,11 +383,11 @@ mod tests {
         std::fs::create_dir(&wal).unwrap();
         let path = wal.join("0000000000000000.log");
         segment(&path, 30);
-        assert_eq!(batches(&wal).unwrap().len(), 30);
+        assert_eq!(read_batches(&wal).unwrap().len(), 30);
 
         let mut rng = StdRng::seed_from_u64(1);
         let before = std::fs::read(&path).unwrap();
-        let torn = harm(Corruption::TornTail, dir.path(), &mut rng).unwrap().unwrap();
+        let torn = apply_corruption(Corruption::TornTail, dir.path(), &mut rng).unwrap().unwrap();
         assert!(torn.contains("batch 31"), "{torn}");
 
         let after = std::fs::read(&path).unwrap();
@@ -389,7 +406,7 @@ mod tests {
         let before = std::fs::read(&path).unwrap();
 
         let mut rng = StdRng::seed_from_u64(1);
-        harm(Corruption::Vote, dir.path(), &mut rng).unwrap().unwrap();
+        apply_corruption(Corruption::Vote, dir.path(), &mut rng).unwrap().unwrap();
         let after = std::fs::read(&path).unwrap();
 
         let changed: Vec<_> = (0..before.len()).filter(|at| before[*at] != after[*at]).collect();
@@ -399,7 +416,7 @@ mod tests {
             "the vote is in the second batch"
         );
         assert_eq!(
-            harm(Corruption::Snapshot, dir.path(), &mut rng).unwrap(),
+            apply_corruption(Corruption::Snapshot, dir.path(), &mut rng).unwrap(),
             None,
             "there is none"
         );
@@ -421,13 +438,18 @@ mod tests {
             logged("x", ""),
             logged(REFUSAL_MESSAGE, "the log is damaged: batch 3 (file a, offset 9)"),
         ];
-        assert!(judge(Corruption::Log, Some(Some(EXIT_START_FAILED)), &right).is_ok());
+        assert!(judge_reaction(Corruption::Log, Some(Some(EXIT_START_FAILED)), &right).is_ok());
 
         let wrong = [logged(REFUSAL_MESSAGE, "IDENTITY is damaged")];
-        assert!(judge(Corruption::Log, Some(Some(EXIT_START_FAILED)), &wrong).is_err());
-        assert!(judge(Corruption::Vote, None, &right).unwrap_err().contains("should refuse"));
-        assert!(judge(Corruption::Vote, Some(None), &right).is_err(), "a panic is no answer");
-        assert!(judge(Corruption::Vote, Some(Some(EXIT_FATAL)), &right).is_err());
+        assert!(judge_reaction(Corruption::Log, Some(Some(EXIT_START_FAILED)), &wrong).is_err());
+        assert!(
+            judge_reaction(Corruption::Vote, None, &right).unwrap_err().contains("should refuse")
+        );
+        assert!(
+            judge_reaction(Corruption::Vote, Some(None), &right).is_err(),
+            "a panic is no answer"
+        );
+        assert!(judge_reaction(Corruption::Vote, Some(Some(EXIT_FATAL)), &right).is_err());
     }
 
     #[test]
@@ -439,11 +461,17 @@ mod tests {
             Corruption::TornTail,
         ] {
             for message in expected_messages(harm) {
-                assert!(judge(harm, None, &[logged(message, ""), logged("x", "")]).is_ok());
+                assert!(
+                    judge_reaction(harm, None, &[logged(message, ""), logged("x", "")]).is_ok()
+                );
             }
-            assert!(judge(harm, None, &[logged("ready to serve", "")]).is_err(), "{harm:?}");
             assert!(
-                judge(harm, Some(Some(EXIT_START_FAILED)), &[logged(REFUSAL_MESSAGE, "")]).is_err(),
+                judge_reaction(harm, None, &[logged("ready to serve", "")]).is_err(),
+                "{harm:?}"
+            );
+            assert!(
+                judge_reaction(harm, Some(Some(EXIT_START_FAILED)), &[logged(REFUSAL_MESSAGE, "")])
+                    .is_err(),
                 "{harm:?}"
             );
         }

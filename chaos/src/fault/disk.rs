@@ -10,13 +10,14 @@ use rand::rngs::StdRng;
 use tokio::process::{Child, Command};
 
 use super::{
-    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until,
-    restart_stopped, targets,
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, Targets, mark_at_risk, poll_until,
+    restart_stopped, select_targets,
 };
 use crate::env::command::call;
 use crate::env::{Server, World, files};
 
-/// How long a server's report of a full disk is awaited. The fault counts without that report.
+/// How long to wait for a server to report its full disk. The fault counts as installed even if the
+/// server does not report it.
 const DISK_LOW_WINDOW: Duration = Duration::from_secs(5);
 
 /// Fills a disk completely.
@@ -24,7 +25,7 @@ pub(crate) struct DiskFull(pub(crate) TargetSelector);
 
 /// Returns the value of a server's metric.
 pub(crate) async fn metric(server: &Server, name: &str) -> Option<f64> {
-    let (_, page) = http_get(&server.addresses.http, "/metrics").await.ok()?;
+    let page = http_get(&server.addresses.http, "/metrics").await.ok()?.body;
     let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
     line.trim().parse().ok()
 }
@@ -32,28 +33,26 @@ pub(crate) async fn metric(server: &Server, name: &str) -> Option<f64> {
 impl Fault for DiskFull {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, self.0, rng).await?;
+            let Targets { servers, name: target } = select_targets(world, self.0, rng).await?;
 
-            let mut taken = 0;
-            for server in &hit {
-                taken += server.disk.as_ref().context("no disk of its own")?.fill()?;
+            let mut filled_bytes = 0;
+            for server in &servers {
+                let disk = server.disk.as_ref().context("no disk of its own")?;
+                filled_bytes += disk.fill()?;
             }
 
-            let first = *hit.first().context("no target server")?;
+            let first = *servers.first().context("no target server")?;
             let low = poll_until(DISK_LOW_WINDOW, || async {
                 metric(first, &FaultKind::DiskLow.series(first.id())).await.filter(|low| *low > 0.0)
             })
             .await;
 
-            let seen = format!("{} MiB were taken, nothing is left", taken >> 20);
-            Ok(Injection::observed(
-                &hit,
-                target,
-                match low {
-                    Some(_) => format!("{seen}; the server reports disk_low"),
-                    None => format!("{seen}; the server does not report disk_low"),
-                },
-            ))
+            let seen = format!("{} MiB were taken, nothing is left", filled_bytes >> 20);
+            let seen = match low {
+                Some(_) => format!("{seen}; the server reports disk_low"),
+                None => format!("{seen}; the server does not report disk_low"),
+            };
+            Ok(Injection::observed(&servers, target, seen))
         })
     }
 
@@ -74,8 +73,9 @@ pub(crate) struct HungDisk {
     guard: Option<Child>,
 }
 
-/// Seconds after which the file system is thawed automatically, whatever happens to this process.
-/// Even `kill -9` has to wait for the thaw.
+/// Seconds after which the file system is thawed automatically, whatever happens to this process. A
+/// process that is blocked on a frozen file system cannot be ended before the thaw, even with `kill
+/// -9`.
 const AUTO_THAW_SECONDS: &str = "120";
 
 impl HungDisk {
@@ -87,23 +87,27 @@ impl HungDisk {
 /// Returns the number of a process's threads in uninterruptible sleep.
 fn blocked_threads(pid: u32) -> usize {
     let tasks = files::entries(std::path::Path::new(&format!("/proc/{pid}/task")));
-    let hangs = |task: &std::path::PathBuf| {
-        let stat = std::fs::read_to_string(task.join("stat")).unwrap_or_default();
-        stat.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with('D'))
-    };
-    tasks.iter().filter(|task| hangs(task)).count()
+    tasks.iter().filter(|task| is_blocked(task)).count()
+}
+
+/// Returns whether the thread with this `/proc` directory is in uninterruptible sleep.
+fn is_blocked(task: &std::path::Path) -> bool {
+    let stat = std::fs::read_to_string(task.join("stat")).unwrap_or_default();
+    stat.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with('D'))
 }
 
 impl Fault for HungDisk {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, self.selector, rng).await?;
-            mark_at_risk(&hit);
-            let server = *hit.first().context("no target server")?;
+            let Targets { servers, name: target } =
+                select_targets(world, self.selector, rng).await?;
+            mark_at_risk(&servers);
+            let server = *servers.first().context("no target server")?;
             let disk = server.disk.as_ref().context("no disk of its own")?;
             let point = disk.mount_point().display().to_string();
 
-            // The guard deliberately outlives this process.
+            // Start a guard process that thaws the file system after a delay. It deliberately
+            // outlives the harness, so that a crash of the harness does not leave the disk frozen.
             let mut guard = Command::new("sh");
             guard.args(["-c", "sleep \"$0\"; exec fsfreeze -u \"$1\"", AUTO_THAW_SECONDS, &point]);
             guard.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
@@ -112,14 +116,15 @@ impl Fault for HungDisk {
             self.guard = Some(guard);
 
             call("fsfreeze", &["-f", &point]).await?;
-            let seen = poll_until(EFFECT_TIMEOUT, || async {
+            let hung_threads = poll_until(EFFECT_TIMEOUT, || async {
                 Some(blocked_threads(server.pid()?)).filter(|threads| *threads > 0)
-            });
-            Ok(match seen.await {
+            })
+            .await;
+            Ok(match hung_threads {
                 Some(threads) => {
-                    Injection::observed(&hit, target, format!("{threads} threads in state D"))
+                    Injection::observed(&servers, target, format!("{threads} threads in state D"))
                 }
-                None => Injection::unobserved(&hit, target, "frozen, and no thread hangs"),
+                None => Injection::unobserved(&servers, target, "frozen, and no thread hangs"),
             })
         })
     }
@@ -127,7 +132,8 @@ impl Fault for HungDisk {
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
             for disk in world.servers().iter().filter_map(|server| server.disk.as_ref()) {
-                // This fails for a disk that is not frozen, which is all but one.
+                // Only one of the disks is frozen. The command fails for the others, so ignore its
+                // result.
                 drop(call("fsfreeze", &["-u", &disk.mount_point().display().to_string()]).await);
             }
 
@@ -135,8 +141,8 @@ impl Fault for HungDisk {
                 guard.kill().await.context("ending the guard")?;
             }
 
-            // A server that detected its hung disk may be about to exit; it reports that
-            // immediately.
+            // A server that has detected its hung disk may be about to exit. Give it a moment, so
+            // that `restart_stopped` sees the exit and restarts it.
             tokio::time::sleep(Duration::from_millis(300)).await;
             restart_stopped(world).await
         })

@@ -1,4 +1,5 @@
-//! Another fault, while the servers are in two or three sites at the greatest supported distance.
+//! Injects another fault while the servers are spread over two or three sites at the greatest
+//! supported distance.
 
 use anyhow::Context as _;
 use rand::RngExt as _;
@@ -7,7 +8,9 @@ use tokio::process::Child;
 
 use super::link::{delay_incoming, run_in_namespace};
 use super::partition::{load_rules, network};
-use super::{EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, poll_until, targets};
+use super::{
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, Targets, poll_until, select_targets,
+};
 use crate::env::{Server, World};
 use crate::history::Effect;
 
@@ -29,17 +32,27 @@ impl AcrossSites {
         Self { base: Box::new(base), delayers: Vec::new() }
     }
 
-    /// Moves the host `remote` to a second site, or without one, each host to its own site.
-    async fn separate(&mut self, world: &World, remote: Option<u64>) -> anyhow::Result<()> {
-        let site = |server: &Server| {
-            Some(server.host).filter(|host| remote.is_none_or(|remote| remote == *host))
+    /// Moves the host `remote` to a second site. If `remote` is `None`, moves each host to its own
+    /// site.
+    async fn separate_into_sites(
+        &mut self,
+        world: &World,
+        remote: Option<u64>,
+    ) -> anyhow::Result<()> {
+        let site_of = |server: &Server| {
+            let has_own_site = remote.is_none_or(|remote| remote == server.host);
+            has_own_site.then_some(server.host)
         };
 
         for server in world.all() {
-            let others = world.all().filter(|other| site(other) != site(server));
-            let sources = others.map(|other| Ok(network(other)?.address.as_str()));
-            let sources = sources.collect::<anyhow::Result<Vec<_>>>()?.join(",");
-            self.delayers.push(delay_incoming(world, server, &sources, DELAY_MS, JITTER_MS).await?);
+            let sources = world
+                .all()
+                .filter(|other| site_of(other) != site_of(server))
+                .map(|other| Ok(network(other)?.address.as_str()))
+                .collect::<anyhow::Result<Vec<_>>>()?
+                .join(",");
+            let delayer = delay_incoming(world, server, &sources, DELAY_MS, JITTER_MS).await?;
+            self.delayers.push(delayer);
 
             let loss = format!(
                 "table inet distance {{\nchain in {{\ntype filter hook input priority -1;\n\
@@ -54,20 +67,29 @@ impl AcrossSites {
 
 /// Returns the number of packets that the kernel currently holds for a host's delayer.
 async fn held_packets(server: &Server) -> Option<u64> {
-    let queues = run_in_namespace(server, &["cat", "/proc/net/netfilter/nfnetlink_queue"]).await;
-    queues.ok()?.split_whitespace().nth(2)?.parse().ok()
+    run_in_namespace(server, &["cat", "/proc/net/netfilter/nfnetlink_queue"])
+        .await
+        .ok()?
+        .split_whitespace()
+        .nth(2)?
+        .parse()
+        .ok()
 }
 
 impl Fault for AcrossSites {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (followers, name) = targets(world, TargetSelector::Follower, rng).await?;
+            let Targets { servers: followers, name } =
+                select_targets(world, TargetSelector::Follower, rng).await?;
             let follower = *followers.first().context("no target server")?;
             let remote = rng.random_bool(0.5).then_some(follower.host);
-            self.separate(world, remote).await?;
+            self.separate_into_sites(world, remote).await?;
 
-            let held = || async { held_packets(follower).await.filter(|count| *count > 0) };
-            if poll_until(EFFECT_TIMEOUT, held).await.is_none() {
+            let delayed_packets = poll_until(EFFECT_TIMEOUT, || async {
+                held_packets(follower).await.filter(|count| *count > 0)
+            })
+            .await;
+            if delayed_packets.is_none() {
                 return Ok(Injection::unobserved(&followers, name, "no packet was delayed"));
             }
 
@@ -82,7 +104,7 @@ impl Fault for AcrossSites {
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
-            let healed = self.base.heal(world).await;
+            let base_result = self.base.heal(world).await;
 
             for server in world.all() {
                 load_rules(server, CLEAR).await?;
@@ -93,7 +115,7 @@ impl Fault for AcrossSites {
                 delayer.kill().await.context("ending a delayer")?;
             }
 
-            healed
+            base_result
         })
     }
 }

@@ -10,8 +10,8 @@ use rand::rngs::StdRng;
 use tokio::process::{Child, Command};
 
 use super::{
-    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until,
-    restart_stopped, targets,
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, Targets, mark_at_risk, poll_until,
+    restart_stopped, select_targets,
 };
 use crate::env::{Server, World, files};
 
@@ -39,23 +39,37 @@ pub(crate) struct Inject {
     strace: Option<Child>,
 }
 
+/// A system call, and what strace does to it.
+struct Tampering {
+    call: &'static str,
+    action: String,
+}
+
 impl Inject {
     pub(crate) const fn new(syscall_fault: SyscallFault, selector: TargetSelector) -> Self {
         Self { syscall_fault, selector, strace: None }
     }
 
-    fn expression(&self, rng: &mut StdRng) -> (&'static str, String) {
-        let sync = "fdatasync";
-        match self.syscall_fault {
-            SyscallFault::SyncEio => (sync, "error=EIO:when=1".to_owned()),
-            SyscallFault::SyncNoSpace => (sync, "error=ENOSPC:when=1".to_owned()),
-            SyscallFault::WriteEio => ("pwrite64", "error=EIO:when=1".to_owned()),
-            SyscallFault::WriteNoSpace => ("pwrite64", "error=ENOSPC:when=1".to_owned()),
-            SyscallFault::KillAtSync => {
-                (sync, format!("signal=KILL:when={}", rng.random_range(1..=40_u32)))
+    fn choose_tampering(&self, rng: &mut StdRng) -> Tampering {
+        let call = match self.syscall_fault {
+            SyscallFault::WriteEio | SyscallFault::WriteNoSpace => "pwrite64",
+            SyscallFault::SyncEio
+            | SyscallFault::SyncNoSpace
+            | SyscallFault::KillAtSync
+            | SyscallFault::SlowSync => "fdatasync",
+        };
+        let action = match self.syscall_fault {
+            SyscallFault::SyncEio | SyscallFault::WriteEio => "error=EIO:when=1".to_owned(),
+            SyscallFault::SyncNoSpace | SyscallFault::WriteNoSpace => {
+                "error=ENOSPC:when=1".to_owned()
             }
-            SyscallFault::SlowSync => (sync, "delay_exit=200ms".to_owned()),
-        }
+            SyscallFault::KillAtSync => {
+                format!("signal=KILL:when={}", rng.random_range(1..=40_u32))
+            }
+            SyscallFault::SlowSync => "delay_exit=200ms".to_owned(),
+        };
+
+        Tampering { call, action }
     }
 
     /// Attaches strace to a server. Returns the path of the trace file.
@@ -66,15 +80,15 @@ impl Inject {
         rng: &mut StdRng,
     ) -> anyhow::Result<PathBuf> {
         let pid = server.pid().context("it does not run")?;
-        let (call, tampering) = self.expression(rng);
+        let Tampering { call, action } = self.choose_tampering(rng);
         let trace = server.log_path().with_file_name("strace.txt");
 
         let mut command = Command::new("strace");
         command.args(["-f", "-qq", "-o"]).arg(&trace);
-        command.args(["-e", &format!("trace={call}"), "-e", &format!("inject={call}:{tampering}")]);
+        command.args(["-e", &format!("trace={call}"), "-e", &format!("inject={call}:{action}")]);
 
-        // The kill and the delay apply to the whole server. Errors apply only to the WAL, because
-        // no behaviour is guaranteed for other files.
+        // Inject errors only into calls on the WAL segments, because the server guarantees no
+        // behaviour for errors on other files. The kill and the delay apply to calls on any file.
         if !matches!(self.syscall_fault, SyscallFault::SlowSync | SyscallFault::KillAtSync) {
             for segment in files::entries(&server.data_dir().join("wal")) {
                 command.arg("-P").arg(segment);
@@ -93,41 +107,43 @@ impl Inject {
 impl Fault for Inject {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, self.selector, rng).await?;
-            mark_at_risk(&hit);
-            let server = *hit.first().context("no target server")?;
+            let Targets { servers, name: target } =
+                select_targets(world, self.selector, rng).await?;
+            mark_at_risk(&servers);
+            let server = *servers.first().context("no target server")?;
 
             let log_offset = server.log_length();
             let trace = self.attach(world, server, rng).await?;
 
             if self.syscall_fault == SyscallFault::SlowSync {
-                let delayed = poll_until(EFFECT_TIMEOUT, || async {
+                let delayed_calls = poll_until(EFFECT_TIMEOUT, || async {
                     let text = std::fs::read_to_string(&trace).unwrap_or_default();
                     Some(text.matches("DELAYED").count()).filter(|count| *count > 0)
-                });
-                return Ok(match delayed.await {
+                })
+                .await;
+                return Ok(match delayed_calls {
                     Some(count) => {
-                        Injection::observed(&hit, target, format!("{count} calls were delayed"))
+                        Injection::observed(&servers, target, format!("{count} calls were delayed"))
                     }
-                    None => Injection::unobserved(&hit, target, "no call was delayed"),
+                    None => Injection::unobserved(&servers, target, "no call was delayed"),
                 });
             }
 
-            let ended = server.wait_ended(EFFECT_TIMEOUT).await;
-            let lines = server.lines_since(log_offset);
-            let last = lines.last().map(ToString::to_string).unwrap_or_default();
+            let exit_status = server.wait_ended(EFFECT_TIMEOUT).await;
+            let last =
+                server.lines_since(log_offset).last().map(ToString::to_string).unwrap_or_default();
 
-            Ok(match ended {
+            Ok(match exit_status {
                 Ok(Some(status)) if self.syscall_fault == SyscallFault::KillAtSync => {
-                    Injection::observed(&hit, target, format!("ended at an fsync: {status}"))
+                    Injection::observed(&servers, target, format!("ended at an fsync: {status}"))
                 }
                 Ok(Some(status)) if last.contains("failed") || last.contains("cannot continue") => {
-                    Injection::observed(&hit, target, format!("ended ({status}): {last}"))
+                    Injection::observed(&servers, target, format!("ended ({status}): {last}"))
                 }
                 Ok(status) => {
-                    Injection::unobserved(&hit, target, format!("ended {status:?}: {last}"))
+                    Injection::unobserved(&servers, target, format!("ended {status:?}: {last}"))
                 }
-                Err(error) => Injection::unobserved(&hit, target, error.to_string()),
+                Err(error) => Injection::unobserved(&servers, target, error.to_string()),
             })
         })
     }

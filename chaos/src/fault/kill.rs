@@ -6,7 +6,8 @@ use rand::rngs::StdRng;
 use rustix::process::Signal;
 
 use super::{
-    Fault, Injection, LEADER_TIMEOUT, Step, TargetSelector, mark_at_risk, restart_stopped, targets,
+    Fault, Injection, LEADER_TIMEOUT, Step, TargetSelector, Targets, mark_at_risk, restart_stopped,
+    select_targets,
 };
 use crate::env::World;
 
@@ -16,21 +17,23 @@ pub(crate) struct Kill(pub(crate) TargetSelector);
 impl Fault for Kill {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, self.0, rng).await?;
-            mark_at_risk(&hit);
+            let Targets { servers, name: target } = select_targets(world, self.0, rng).await?;
+            mark_at_risk(&servers);
 
-            // Signal all servers before waiting for any.
-            for server in &hit {
+            // Signal all servers before waiting for any, so that they die at nearly the same time.
+            for server in &servers {
                 server.signal(Signal::KILL);
             }
 
-            let mut seen = Vec::new();
-            for server in &hit {
-                let ended = server.wait_ended(Duration::from_secs(30)).await?;
-                seen.push(ended.map_or_else(|| "was gone".to_owned(), |status| status.to_string()));
+            let mut exits = Vec::new();
+            for server in &servers {
+                let exit_status = server.wait_ended(Duration::from_secs(30)).await?;
+                exits.push(
+                    exit_status.map_or_else(|| "was gone".to_owned(), |status| status.to_string()),
+                );
             }
 
-            Ok(Injection::observed(&hit, target, format!("ended: {}", seen.join(", "))))
+            Ok(Injection::observed(&servers, target, format!("ended: {}", exits.join(", "))))
         })
     }
 
@@ -73,19 +76,20 @@ pub(crate) struct Transfer;
 impl Fault for Transfer {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, _) = targets(world, TargetSelector::Follower, rng).await?;
-            let old = world.leader(LEADER_TIMEOUT).await?.id();
-            let to = hit.first().map_or(0, |server| server.id());
+            let Targets { servers, .. } =
+                select_targets(world, TargetSelector::Follower, rng).await?;
+            let old_leader = world.leader(LEADER_TIMEOUT).await?.id();
+            let successor = servers.first().map_or(0, |server| server.id());
 
-            let id = to.to_string();
+            let id = successor.to_string();
             world.holdfast(&["cluster", "transfer", &id]).await?;
 
             let leader = world.leader(LEADER_TIMEOUT).await?.id();
-            let target = format!("from node {old} to node {to}");
-            Ok(if leader == to {
-                Injection::observed(&hit, target, format!("node {leader} leads"))
+            let target = format!("from node {old_leader} to node {successor}");
+            Ok(if leader == successor {
+                Injection::observed(&servers, target, format!("node {leader} leads"))
             } else {
-                Injection::unobserved(&hit, target, format!("node {leader} leads"))
+                Injection::unobserved(&servers, target, format!("node {leader} leads"))
             })
         })
     }

@@ -14,7 +14,8 @@ use tokio::process::{Child, Command};
 
 use super::partition::{load_rules, network, watch_counters};
 use super::{
-    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, poll_until, restart_stopped, targets,
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, Targets, poll_until, restart_stopped,
+    select_targets,
 };
 use crate::env::command::call;
 use crate::env::network::INTERFACE;
@@ -64,10 +65,10 @@ pub(super) async fn run_in_namespace(server: &Server, words: &[&str]) -> anyhow:
 }
 
 /// Measures the time to establish a connection to a server.
-async fn connect_time(server: &Server) -> anyhow::Result<Duration> {
+async fn measure_connect_time(server: &Server) -> anyhow::Result<Duration> {
     let before = Instant::now();
-    let connected = tokio::net::TcpStream::connect(&server.addresses.http);
-    drop(tokio::time::timeout(EFFECT_TIMEOUT, connected).await??);
+    let connection = tokio::net::TcpStream::connect(&server.addresses.http);
+    drop(tokio::time::timeout(EFFECT_TIMEOUT, connection).await??);
     Ok(before.elapsed())
 }
 
@@ -81,7 +82,8 @@ pub(super) async fn delay_incoming(
     jitter: u64,
 ) -> anyhow::Result<Child> {
     let [program, namespace] = network(server)?.enter();
-    let executable = own_program().context("this program must have the name holdfast-chaos")?;
+    let executable =
+        find_own_program().context("this program must have the name holdfast-chaos")?;
     let numbers = [QUEUE.to_owned(), base.to_string(), jitter.to_string()];
 
     let mut command = Command::new(program);
@@ -97,22 +99,23 @@ pub(super) async fn delay_incoming(
 }
 
 impl Link {
-    async fn seen_delayed(server: &Server, before: Duration, base: u64) -> Option<String> {
+    async fn wait_for_delay(server: &Server, before: Duration, base: u64) -> Option<String> {
         poll_until(EFFECT_TIMEOUT, || async {
-            let current = connect_time(server).await.ok()?;
-            let enough = current > before && current >= Duration::from_millis(base);
-            enough.then(|| format!("a connection takes {current:.1?}, it took {before:.1?}"))
+            let current = measure_connect_time(server).await.ok()?;
+            if current <= before || current < Duration::from_millis(base) {
+                return None;
+            }
+            Some(format!("a connection takes {current:.1?}, it took {before:.1?}"))
         })
         .await
     }
 }
 
 /// Returns the path of the `holdfast-chaos` binary, also when called from a test.
-fn own_program() -> Option<std::path::PathBuf> {
+fn find_own_program() -> Option<std::path::PathBuf> {
     let executable = std::env::current_exe().ok()?;
     let name = "holdfast-chaos";
-    let dirs = executable.ancestors().skip(1).take(2);
-    dirs.map(|dir| dir.join(name)).find(|path| path.is_file())
+    executable.ancestors().skip(1).take(2).map(|dir| dir.join(name)).find(|path| path.is_file())
 }
 
 /// Returns the proxy rules that degrade a host's link, or `None` if the proxy cannot emulate the
@@ -128,24 +131,28 @@ fn rules(degradation: Degradation, host: u64, hosts: &[u64]) -> Option<Rules> {
     };
 
     let others = hosts.iter().copied().filter(|other| *other != host).chain([CLIENTS]);
-    let both_directions = |other| {
+    let mut rules = Rules::new();
+    for other in others {
         let inbound = Ends { from: other, to: host };
-        [(inbound, incoming), (inbound.reversed(), outgoing)]
-    };
-    Some(others.flat_map(both_directions).collect())
+        rules.insert(inbound, incoming);
+        rules.insert(inbound.reversed(), outgoing);
+    }
+
+    Some(rules)
 }
 
 impl Link {
-    async fn by_proxy(
+    async fn inject_at_proxy(
         &self,
         world: &World,
         proxy: &Proxy,
         rng: &mut StdRng,
     ) -> anyhow::Result<Injection> {
-        let (hit, target) = targets(world, TargetSelector::Any, rng).await?;
-        let host = hit.first().context("no target server")?.host;
+        let Targets { servers, name: target } =
+            select_targets(world, TargetSelector::Any, rng).await?;
+        let host = servers.first().context("no target server")?.host;
         let hosts: Vec<u64> = world.all().map(|server| server.host).collect();
-        proxy.set(rules(self.degradation, host, &hosts).context("a proxy can't do that")?);
+        proxy.set_rules(rules(self.degradation, host, &hosts).context("a proxy can't do that")?);
 
         let touched = poll_until(EFFECT_TIMEOUT, || async {
             Some(proxy.touched()).filter(|count| *count > 0)
@@ -153,9 +160,9 @@ impl Link {
         .await;
         Ok(match touched {
             Some(touched) => {
-                Injection::observed(&hit, target, format!("{touched} chunks were delayed"))
+                Injection::observed(&servers, target, format!("{touched} chunks were delayed"))
             }
-            None => Injection::unobserved(&hit, target, "nothing was delayed"),
+            None => Injection::unobserved(&servers, target, "nothing was delayed"),
         })
     }
 }
@@ -164,49 +171,45 @@ impl Fault for Link {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             if let Some(proxy) = world.proxy() {
-                return self.by_proxy(world, proxy, rng).await;
+                return self.inject_at_proxy(world, proxy, rng).await;
             }
 
-            let (hit, target) = targets(world, TargetSelector::Any, rng).await?;
-            let server = *hit.first().context("no target server")?;
-            let counted =
+            let Targets { servers, name: target } =
+                select_targets(world, TargetSelector::Any, rng).await?;
+            let server = *servers.first().context("no target server")?;
+            let describe_count =
                 |count: Option<u64>| count.map(|count| format!("{count} packets counted"));
 
             let seen = match self.degradation {
                 Degradation::Loss => {
                     load_rules(server, LOSS).await?;
-                    counted(watch_counters(&hit, "inet").await)
+                    describe_count(watch_counters(&servers, "inet").await)
                 }
                 Degradation::Duplicates => {
                     load_rules(server, DUPLICATES).await?;
-                    counted(watch_counters(&hit, "netdev").await)
+                    describe_count(watch_counters(&servers, "netdev").await)
                 }
                 Degradation::Thin => {
                     let limit = ["rate", "256kbit", "burst", "4kb", "latency", "400ms"];
                     let add = ["tc", "qdisc", "replace", "dev", INTERFACE, "root", "tbf"];
                     run_in_namespace(server, &[&add[..], &limit].concat()).await?;
-                    poll_until(EFFECT_TIMEOUT, || async {
-                        let show = ["tc", "-s", "qdisc", "show", "dev", INTERFACE];
-                        let statistics = run_in_namespace(server, &show).await.ok()?;
-                        let over = statistics.split("overlimits ").nth(1)?.split(' ').next()?;
-                        let over = over.parse::<u64>().ok().filter(|count| *count > 0)?;
-                        Some(format!("{over} packets were throttled"))
-                    })
-                    .await
+                    poll_until(EFFECT_TIMEOUT, || throttled_packets(server))
+                        .await
+                        .map(|count| format!("{count} packets were throttled"))
                 }
                 Degradation::Delay | Degradation::Jitter => {
                     let (base, jitter) =
                         if self.degradation == Degradation::Delay { (50, 0) } else { (5, 100) };
-                    let before = connect_time(server).await?;
-                    let delayer = delay_incoming(world, server, "0.0.0.0/0", base, jitter);
-                    self.delayer = Some(delayer.await?);
-                    Self::seen_delayed(server, before, base).await
+                    let before = measure_connect_time(server).await?;
+                    self.delayer =
+                        Some(delay_incoming(world, server, "0.0.0.0/0", base, jitter).await?);
+                    Self::wait_for_delay(server, before, base).await
                 }
             };
 
             Ok(match seen {
-                Some(seen) => Injection::observed(&hit, target, seen),
-                None => Injection::unobserved(&hit, target, "no packet was touched"),
+                Some(seen) => Injection::observed(&servers, target, seen),
+                None => Injection::unobserved(&servers, target, "no packet was touched"),
             })
         })
     }
@@ -214,14 +217,15 @@ impl Fault for Link {
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
             if let Some(proxy) = world.proxy() {
-                proxy.set(Rules::new());
+                proxy.set_rules(Rules::new());
             }
 
             for server in world.servers().iter().filter(|server| server.network.is_some()) {
                 load_rules(server, CLEAR).await?;
                 match self.degradation {
                     Degradation::Thin => {
-                        // This fails on a host without the qdisc, which is all but one.
+                        // Only one of the hosts has the qdisc. The command fails on the others, so
+                        // ignore its result.
                         let delete = ["tc", "qdisc", "del", "dev", INTERFACE, "root"];
                         drop(run_in_namespace(server, &delete).await);
                     }
@@ -232,8 +236,8 @@ impl Fault for Link {
                 }
             }
 
-            // Stop the delayer after removing the rules. Without a delayer, packets bypass the
-            // queue.
+            // Stop the delayer after removing the rules that send packets to it. If no delayer is
+            // running, packets bypass the queue (`--queue-bypass`).
             if let Some(mut delayer) = self.delayer.take() {
                 delayer.kill().await.context("ending the delayer")?;
             }
@@ -243,6 +247,14 @@ impl Fault for Link {
     }
 }
 
+/// Returns the number of packets that a host's bandwidth limit has throttled, if there are any.
+async fn throttled_packets(server: &Server) -> Option<u64> {
+    let show = ["tc", "-s", "qdisc", "show", "dev", INTERFACE];
+    let statistics = run_in_namespace(server, &show).await.ok()?;
+    let count: u64 = statistics.split("overlimits ").nth(1)?.split(' ').next()?.parse().ok()?;
+    (count > 0).then_some(count)
+}
+
 /// A delayed packet.
 struct DelayedPacket {
     until: Instant,
@@ -250,15 +262,9 @@ struct DelayedPacket {
     packet: nfq::Message,
 }
 
-impl DelayedPacket {
-    const fn key(&self) -> (Instant, u64) {
-        (self.until, self.number)
-    }
-}
-
 impl PartialEq for DelayedPacket {
     fn eq(&self, other: &Self) -> bool {
-        self.key() == other.key()
+        self.cmp(other).is_eq()
     }
 }
 
@@ -272,7 +278,7 @@ impl PartialOrd for DelayedPacket {
 
 impl Ord for DelayedPacket {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.key().cmp(&other.key())
+        self.until.cmp(&other.until).then(self.number.cmp(&other.number))
     }
 }
 
@@ -297,8 +303,9 @@ pub fn delay_packets(queue: u16, base: u64, jitter: u64) -> anyhow::Result<()> {
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
                 std::thread::park_timeout(Duration::from_micros(500));
             }
-            // The kernel discards the held packets when another fault removes a chain of rules, and
-            // then refuses their verdicts.
+            // When another fault removes a chain of rules, the kernel discards the packets that are
+            // held here. It then refuses the verdicts for these packets with this error, which is
+            // harmless.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(error).context("receiving a packet"),
         }

@@ -8,7 +8,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use super::{Fault, Injection, Step, TargetSelector, restart_stopped, targets};
+use super::{Fault, Injection, Step, TargetSelector, Targets, restart_stopped, select_targets};
 use crate::env::World;
 
 /// Time limit for opening the connections.
@@ -38,49 +38,58 @@ impl Clients {
 
     /// Opens connections and keeps each open for as long as the server does. Returns the number
     /// opened.
-    async fn connect(&mut self, address: &str, count: usize, slow: bool) -> usize {
-        let mut opened = 0;
+    async fn connect(&mut self, address: &str, count: usize) -> usize {
+        let is_slow = self.misbehaviour == Misbehaviour::Slow;
+        let mut connections = 0;
         let deadline = Instant::now() + CONNECT_WINDOW;
         for _ in 0..count {
-            // A server that accepts no more connections makes each further attempt wait.
+            // Limit the total time: once the server accepts no more connections, every further
+            // attempt waits for its timeout.
             if Instant::now() >= deadline {
                 break;
             }
 
-            let connected = TcpStream::connect(address);
-            let connected = tokio::time::timeout(Duration::from_secs(1), connected).await;
-            let Ok(Ok(mut stream)) = connected else { continue };
-            opened += 1;
+            let connection =
+                tokio::time::timeout(Duration::from_secs(1), TcpStream::connect(address)).await;
+            let Ok(Ok(mut stream)) = connection else { continue };
+            connections += 1;
 
             self.tasks.spawn(async move {
-                // The header of a TLS record that announces a large length.
-                let mut bytes =
-                    [0x16, 0x03, 0x01, 0x3f, 0xff].into_iter().chain(std::iter::repeat(1));
-                while let Some(byte) = bytes.next().filter(|_| slow) {
-                    if stream.write_all(&[byte]).await.is_err() {
-                        break;
-                    }
-                    tokio::time::sleep(Duration::from_secs(1)).await;
+                if is_slow {
+                    send_slowly(&mut stream).await;
                 }
                 std::future::pending::<()>().await;
             });
         }
 
-        opened
+        connections
+    }
+}
+
+/// Sends one byte a second until the server closes the connection.
+async fn send_slowly(stream: &mut TcpStream) {
+    // The header of a TLS record that announces a large length.
+    let header: [u8; 5] = [0x16, 0x03, 0x01, 0x3f, 0xff];
+    for byte in header.into_iter().chain(std::iter::repeat(1)) {
+        if stream.write_all(&[byte]).await.is_err() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
 impl Fault for Clients {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, TargetSelector::Any, rng).await?;
-            let server = *hit.first().context("no target server")?;
+            let Targets { servers, name: target } =
+                select_targets(world, TargetSelector::Any, rng).await?;
+            let server = *servers.first().context("no target server")?;
             let address = server.addresses.client.clone();
             let before = server.usage().map_or(0, |usage| usage.descriptors);
 
-            let opened = match self.misbehaviour {
-                Misbehaviour::Flood => self.connect(&address, 3000, false).await,
-                Misbehaviour::Slow => self.connect(&address, 200, true).await,
+            let connections = match self.misbehaviour {
+                Misbehaviour::Flood => self.connect(&address, 3000).await,
+                Misbehaviour::Slow => self.connect(&address, 200).await,
                 Misbehaviour::Oversize => {
                     let client = world.administrator_of(server)?;
                     let big = "x".repeat(4 << 20);
@@ -90,21 +99,24 @@ impl Fault for Clients {
                         peer_address: String::new(),
                     };
 
-                    let refused = client.add_learner(node).await.err();
-                    let refused = refused.context("a message of 4 MiB was accepted")?.to_string();
-                    let seen =
-                        format!("refused: {}", refused.chars().take(120).collect::<String>());
-                    return Ok(Injection::observed(&hit, target, seen));
+                    let error = client
+                        .add_learner(node)
+                        .await
+                        .err()
+                        .context("a message of 4 MiB was accepted")?;
+                    let excerpt: String = error.to_string().chars().take(120).collect();
+                    let seen = format!("refused: {excerpt}");
+                    return Ok(Injection::observed(&servers, target, seen));
                 }
             };
 
             let after = server.usage().map_or(0, |usage| usage.descriptors);
             let seen =
-                format!("{opened} connections; its descriptors rose from {before} to {after}");
-            Ok(if opened > 100 && after > before {
-                Injection::observed(&hit, target, seen)
+                format!("{connections} connections; its descriptors rose from {before} to {after}");
+            Ok(if connections > 100 && after > before {
+                Injection::observed(&servers, target, seen)
             } else {
-                Injection::unobserved(&hit, target, seen)
+                Injection::unobserved(&servers, target, seen)
             })
         })
     }

@@ -3,7 +3,9 @@
 use anyhow::Context as _;
 use rand::rngs::StdRng;
 
-use super::{Fault, Injection, Step, TargetSelector, mark_at_risk, restart_stopped, targets};
+use super::{
+    Fault, Injection, Step, TargetSelector, Targets, mark_at_risk, restart_stopped, select_targets,
+};
 use crate::env::World;
 
 /// Replaces a server with one that has a new node ID and an empty disk.
@@ -16,10 +18,11 @@ pub(crate) struct Replace {
 impl Fault for Replace {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, self.selector, rng).await?;
-            let server = *hit.first().context("no target server")?;
-            mark_at_risk(&hit);
-            let mut event = Injection::observed(&hit, target, "");
+            let Targets { servers, name: target } =
+                select_targets(world, self.selector, rng).await?;
+            let server = *servers.first().context("no target server")?;
+            mark_at_risk(&servers);
+            let mut injection = Injection::observed(&servers, target, "");
 
             if !self.lost {
                 server.stop().await?;
@@ -27,9 +30,9 @@ impl Fault for Replace {
             let replacement = world.replace(server).await?;
 
             let seen = format!("node {} replaced node {}", replacement.new, replacement.old);
-            event.effect = crate::history::Effect::Installed { seen };
-            event.nodes.push(replacement.new);
-            Ok(event)
+            injection.effect = crate::history::Effect::Installed { seen };
+            injection.nodes.push(replacement.new);
+            Ok(injection)
         })
     }
 

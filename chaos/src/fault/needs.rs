@@ -35,13 +35,17 @@ pub enum Need {
 /// Returns the reason why the machine lacks a capability, or `None` if it has it. Each capability
 /// is probed once.
 pub(super) fn missing_reason(need: Need) -> Option<String> {
+    // One cached result for each variant of `Need`.
     static FOUND: [OnceLock<Option<String>>; 12] = [const { OnceLock::new() }; 12];
     let cached = FOUND.get(need as usize)?;
     cached.get_or_init(|| probe(need)).clone()
 }
 
-fn tool(name: &str, package: &str) -> Option<String> {
-    find(name).is_none().then(|| format!("no program {name} (Debian package {package})"))
+fn require_program(name: &str, package: &str) -> Option<String> {
+    if find(name).is_some() {
+        return None;
+    }
+    Some(format!("no program {name} (Debian package {package})"))
 }
 
 fn try_command(label: &str, program: &str, args: &[&str], input: &str) -> Option<String> {
@@ -51,7 +55,7 @@ fn try_command(label: &str, program: &str, args: &[&str], input: &str) -> Option
 }
 
 /// Tries a script in a temporary network namespace.
-fn in_namespace(label: &str, script: &str) -> Option<String> {
+fn try_in_namespace(label: &str, script: &str) -> Option<String> {
     try_command(label, "unshare", &["-n", "sh", "-ec", script], "")
 }
 
@@ -62,41 +66,43 @@ fn probe(need: Need) -> Option<String> {
     }
 
     match need {
-        Need::Hosts => tool("ip", "iproute2")
-            .or_else(|| tool("nsenter", "util-linux"))
-            .or_else(|| tool("mkfs.ext4", "e2fsprogs"))
+        Need::Hosts => require_program("ip", "iproute2")
+            .or_else(|| require_program("nsenter", "util-linux"))
+            .or_else(|| require_program("mkfs.ext4", "e2fsprogs"))
             .or_else(|| {
-                in_namespace(
+                try_in_namespace(
                     "veth",
                     "ip link add name v0 type veth peer name v1; ip link add name br0 type bridge",
                 )
             })
             .or_else(|| try_command("loop devices", "losetup", &["-f"], "")),
-        Need::Nft => tool("nft", "nftables").or_else(|| {
+        Need::Nft => require_program("nft", "nftables").or_else(|| {
             let rules = "table inet x {\nchain y {\ntype filter hook input priority 0;\n\
                          meta l4proto tcp numgen random mod 100 < 20 counter drop\n\
                          meta l4proto tcp counter reject with tcp reset\n}\n}\n";
-            in_namespace("nft", &format!("nft -f - <<'END'\n{rules}END\n"))
+            try_in_namespace("nft", &format!("nft -f - <<'END'\n{rules}END\n"))
         }),
-        Need::Queues => tool("iptables-legacy", "iptables").or_else(|| {
+        Need::Queues => require_program("iptables-legacy", "iptables").or_else(|| {
             let rule = "iptables-legacy -A INPUT -p tcp -j NFQUEUE --queue-num 5 --queue-bypass";
-            in_namespace("NFQUEUE", rule)
+            try_in_namespace("NFQUEUE", rule)
         }),
-        Need::Shaper => tool("tc", "iproute2").or_else(|| {
+        Need::Shaper => require_program("tc", "iproute2").or_else(|| {
             let add = "ip link add name e0 type veth peer name e1; \
                        tc qdisc add dev e0 root tbf rate 256kbit burst 4kb latency 400ms";
-            in_namespace("tbf", add)
+            try_in_namespace("tbf", add)
         }),
-        Need::Power => tool("perl", "perl-base"),
-        Need::Strace => tool("strace", "strace").or_else(|| {
-            // strace attaches to a sibling process, as it later does with the servers.
+        Need::Power => require_program("perl", "perl-base"),
+        Need::Strace => require_program("strace", "strace").or_else(|| {
+            // Check that strace may attach to a sibling process, as it later does with the servers.
+            // The exit codes 124 and 130 mean that it kept running until `timeout` interrupted it.
             let script = "sleep 5 & p=$!; timeout -s INT 0.3 strace -qq -o /dev/null -p $p; r=$?; \
                           kill $p; [ $r = 124 ] || [ $r = 130 ] || exit 1";
             try_command("strace -p", "sh", &["-c", script], "")
         }),
-        Need::Freeze => tool("fsfreeze", "util-linux"),
-        Need::Fuse => tool("bindfs", "bindfs").or_else(|| {
-            (!std::path::Path::new("/dev/fuse").exists()).then(|| "no /dev/fuse".to_owned())
+        Need::Freeze => require_program("fsfreeze", "util-linux"),
+        Need::Fuse => require_program("bindfs", "bindfs").or_else(|| {
+            let has_device = std::path::Path::new("/dev/fuse").exists();
+            (!has_device).then(|| "no /dev/fuse".to_owned())
         }),
         Need::NameServers => crate::env::name_servers::missing_reason(),
         Need::FakeTime => {

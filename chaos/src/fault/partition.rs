@@ -1,7 +1,6 @@
 //! Network partitions, implemented with nft in the hosts' namespaces or with proxy rules.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -10,7 +9,8 @@ use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
 
 use super::{
-    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, poll_until, restart_stopped, targets,
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, Targets, poll_until, restart_stopped,
+    select_targets,
 };
 use crate::env::command::{call, call_with};
 use crate::env::network::Network;
@@ -73,19 +73,20 @@ pub(crate) fn network(server: &Server) -> anyhow::Result<&Network> {
 /// Loads nft rules in a host's network namespace.
 pub(crate) async fn load_rules(server: &Server, rules: &str) -> anyhow::Result<()> {
     let [program, namespace] = network(server)?.enter();
-    call_with(&program, &[&namespace, "nft", "-f", "-"], rules).await.map(drop)
+    call_with(&program, &[&namespace, "nft", "-f", "-"], rules).await?;
+    Ok(())
 }
 
 /// Returns the number of packets that the harness's rules have counted on a host.
-pub(crate) async fn counted(server: &Server, table: &str) -> anyhow::Result<u64> {
+pub(crate) async fn read_packet_count(server: &Server, table: &str) -> anyhow::Result<u64> {
     let [program, namespace] = network(server)?.enter();
     let args = [&namespace, "nft", "list", "table", table, "chaos"];
-    let listed = call(&program, &args).await?;
-    Ok(sum_of_packets(&listed))
+    let listing = call(&program, &args).await?;
+    Ok(sum_of_packets(&listing))
 }
 
-fn sum_of_packets(listed: &str) -> u64 {
-    let mut words = listed.split_whitespace();
+fn sum_of_packets(listing: &str) -> u64 {
+    let mut words = listing.split_whitespace();
     let mut sum = 0;
     while let Some(word) = words.next() {
         if word == "packets" {
@@ -101,7 +102,7 @@ pub(crate) async fn watch_counters(servers: &[&Server], table: &str) -> Option<u
     poll_until(EFFECT_TIMEOUT, || async {
         let mut sum = 0;
         for server in servers {
-            sum += counted(server, table).await.unwrap_or(0);
+            sum += read_packet_count(server, table).await.unwrap_or(0);
         }
         (sum > 0).then_some(sum)
     })
@@ -109,81 +110,94 @@ pub(crate) async fn watch_counters(servers: &[&Server], table: &str) -> Option<u
 }
 
 /// Builds an nft table with one rule per line; nft rejects several on one line.
-fn table(rules: &[String]) -> String {
-    let (inputs, outputs): (Vec<_>, Vec<_>) = rules.iter().partition(|rule| rule.contains("saddr"));
-    let lines = |rules: Vec<&String>| {
-        rules.into_iter().fold(String::new(), |text, rule| text + rule + "\n")
-    };
+fn format_table(rules: &[String]) -> String {
+    let mut inputs = String::new();
+    let mut outputs = String::new();
+    for rule in rules {
+        let chain = if rule.contains("saddr") { &mut inputs } else { &mut outputs };
+        chain.push_str(rule);
+        chain.push('\n');
+    }
 
     format!(
         "{CLEAR}table inet chaos {{\n\
-         chain in {{\ntype filter hook input priority 0; policy accept;\n{}}}\n\
-         chain out {{\ntype filter hook output priority 0; policy accept;\n{}}}\n}}\n",
-        lines(inputs),
-        lines(outputs)
+         chain in {{\ntype filter hook input priority 0; policy accept;\n{inputs}}}\n\
+         chain out {{\ntype filter hook output priority 0; policy accept;\n{outputs}}}\n}}\n"
     )
 }
 
 /// Returns rules that cut a host off from the given addresses in both directions.
-fn isolate(from: &[String]) -> Vec<String> {
-    let both = |address: &String| {
-        [format!("ip saddr {address} counter drop"), format!("ip daddr {address} counter drop")]
-    };
-    from.iter().flat_map(both).collect()
+fn isolation_rules(from: &[String]) -> Vec<String> {
+    let mut rules = Vec::new();
+    for address in from {
+        rules.push(format!("ip saddr {address} counter drop"));
+        rules.push(format!("ip daddr {address} counter drop"));
+    }
+    rules
 }
 
 fn address(server: &Server) -> anyhow::Result<String> {
     Ok(network(server)?.address.clone())
 }
 
-fn others(world: &World, server: &Server) -> anyhow::Result<Vec<String>> {
-    let others = world.all().filter(|other| other.host != server.host);
-    others.map(address).collect()
+fn other_addresses(world: &World, server: &Server) -> anyhow::Result<Vec<String>> {
+    world.all().filter(|other| other.host != server.host).map(address).collect()
+}
+
+/// The nft rules that implement a partition.
+struct Plan<'a> {
+    /// The hosts that get rules, each with its rules.
+    host_rules: Vec<(&'a Server, Vec<String>)>,
+    /// Human-readable description of the target.
+    name: String,
 }
 
 impl Partition {
-    /// Returns the hosts that get rules, each with its rules, and a description of the target.
-    async fn plan<'a>(
-        &self,
-        world: &'a World,
-        rng: &mut StdRng,
-    ) -> anyhow::Result<(Vec<(&'a Server, Vec<String>)>, String)> {
-        let (hit, name) = targets(world, self.selector(), rng).await?;
+    /// Selects the targets and returns the rules that cut them off.
+    async fn plan<'a>(&self, world: &'a World, rng: &mut StdRng) -> anyhow::Result<Plan<'a>> {
+        let Targets { servers, name } = select_targets(world, self.selector(), rng).await?;
 
-        let mut plan = Vec::new();
-        match (self.cut, hit.as_slice()) {
+        let mut host_rules = Vec::new();
+        match (self.cut, servers.as_slice()) {
             (Cut::Bridge, [follower, leader]) => {
-                plan.push((*leader, isolate(&[address(follower)?])));
+                host_rules.push((*leader, isolation_rules(&[address(follower)?])));
             }
             (Cut::OneWay, [follower, leader]) => {
                 let rule = format!("ip saddr {} counter drop", address(leader)?);
-                plan.push((*follower, vec![rule]));
+                host_rules.push((*follower, vec![rule]));
             }
-            (Cut::Host, [leader]) => plan.push((*leader, isolate(&["10.77.0.0/24".to_owned()]))),
+            (Cut::Host, [leader]) => {
+                host_rules.push((*leader, isolation_rules(&["10.77.0.0/24".to_owned()])))
+            }
             (Cut::NewOnly, [leader]) => {
-                let rule = |to: &String| format!("ip daddr {to} ct state new counter drop");
-                plan.push((*leader, others(world, leader)?.iter().map(rule).collect()));
+                let rules = other_addresses(world, leader)?
+                    .iter()
+                    .map(|to| format!("ip daddr {to} ct state new counter drop"))
+                    .collect();
+                host_rules.push((*leader, rules));
             }
             (Cut::Resets, [leader]) => {
-                let rule = |to: &String| {
-                    let reset = "meta l4proto tcp counter reject with tcp reset";
-                    [format!("ip saddr {to} {reset}"), format!("ip daddr {to} {reset}")]
-                };
-                plan.push((*leader, others(world, leader)?.iter().flat_map(rule).collect()));
+                let reset = "meta l4proto tcp counter reject with tcp reset";
+                let mut rules = Vec::new();
+                for other in other_addresses(world, leader)? {
+                    rules.push(format!("ip saddr {other} {reset}"));
+                    rules.push(format!("ip daddr {other} {reset}"));
+                }
+                host_rules.push((*leader, rules));
             }
-            (_, hit) => {
-                for server in hit {
-                    plan.push((*server, isolate(&others(world, server)?)));
+            (_, servers) => {
+                for server in servers {
+                    host_rules.push((*server, isolation_rules(&other_addresses(world, server)?)));
                 }
             }
         }
 
-        Ok((plan, name))
+        Ok(Plan { host_rules, name })
     }
 }
 
 /// Toggles the rules until the task is aborted.
-fn flap(namespace: [String; 2], rules: String, pauses: Vec<u64>) -> JoinHandle<()> {
+fn spawn_flapping(namespace: [String; 2], rules: String, pauses: Vec<u64>) -> JoinHandle<()> {
     tokio::spawn(async move {
         let [program, namespace] = namespace;
         for (turn, pause) in pauses.into_iter().enumerate() {
@@ -199,16 +213,20 @@ fn flap(namespace: [String; 2], rules: String, pauses: Vec<u64>) -> JoinHandle<(
 
 impl Partition {
     /// Injects the partition in the hosts' network namespaces.
-    async fn by_nft(&mut self, world: &World, rng: &mut StdRng) -> anyhow::Result<Injection> {
-        let (plan, name) = self.plan(world, rng).await?;
-        let hosts: Vec<&Server> = plan.iter().map(|(server, _)| *server).collect();
+    async fn inject_with_nft(
+        &mut self,
+        world: &World,
+        rng: &mut StdRng,
+    ) -> anyhow::Result<Injection> {
+        let Plan { host_rules, name } = self.plan(world, rng).await?;
+        let hosts: Vec<&Server> = host_rules.iter().map(|(server, _)| *server).collect();
 
-        for (server, rules) in &plan {
-            load_rules(server, &table(rules)).await?;
+        for (server, rules) in &host_rules {
+            load_rules(server, &format_table(rules)).await?;
         }
         if self.cut == Cut::NewOnly {
             // Kill the established connections, so that the leader has to open new ones.
-            let (leader, _) = plan.first().context("no target server")?;
+            let (leader, _) = host_rules.first().context("no target server")?;
             let [program, namespace] = network(leader)?.enter();
             let args = [&namespace, "ss", "-K", "dst", "10.77.0.0/25", "dport", "=", "7402"];
             drop(call(&program, &args).await);
@@ -216,9 +234,13 @@ impl Partition {
 
         let seen = watch_counters(&hosts, "inet").await;
         if self.cut == Cut::Flapping
-            && let Some((server, rules)) = plan.first()
+            && let Some((server, rules)) = host_rules.first()
         {
-            self.flapping = Some(flap(network(server)?.enter(), table(rules), pauses(rng)));
+            self.flapping = Some(spawn_flapping(
+                network(server)?.enter(),
+                format_table(rules),
+                random_pauses(rng),
+            ));
         }
 
         Ok(match seen {
@@ -230,29 +252,32 @@ impl Partition {
     }
 
     /// Injects the partition at the proxy.
-    async fn by_proxy(
+    async fn inject_at_proxy(
         &mut self,
         world: &World,
         proxy: &Arc<Proxy>,
         rng: &mut StdRng,
     ) -> anyhow::Result<Injection> {
-        let (mut hit, name) = targets(world, self.selector(), rng).await?;
+        let Targets { mut servers, name } = select_targets(world, self.selector(), rng).await?;
         let hosts: Vec<u64> = world.all().map(|server| server.host).collect();
-        let hit_hosts: Vec<u64> = hit.iter().map(|server| server.host).collect();
+        let hit_hosts: Vec<u64> = servers.iter().map(|server| server.host).collect();
         let rules = rules(self.cut, &hit_hosts, &hosts);
 
         if self.cut == Cut::NewOnly {
             // Reset the established connections, so that the leader has to open new ones.
-            let reset = |rule: &Rule| Rule { reset: true, ..*rule };
-            proxy.set(rules.iter().map(|(ends, rule)| (*ends, reset(rule))).collect());
+            let resets =
+                rules.iter().map(|(ends, rule)| (*ends, Rule { reset: true, ..*rule })).collect();
+            proxy.set_rules(resets);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        proxy.set(rules.clone());
+        proxy.set_rules(rules.clone());
 
-        // As with nft, only a host that has its own rules counts as faulty.
+        // Report the same faulty host as `inject_with_nft`, which reports the host that gets the
+        // rules: the leader for `Bridge` and the follower for `OneWay`. Here `servers` is
+        // `[follower, leader]`.
         match self.cut {
-            Cut::Bridge => drop(hit.remove(0)),
-            Cut::OneWay => hit.truncate(1),
+            Cut::Bridge => drop(servers.remove(0)),
+            Cut::OneWay => servers.truncate(1),
             _ => {}
         }
 
@@ -262,25 +287,25 @@ impl Partition {
         .await;
         if self.cut == Cut::Flapping {
             let proxy = Arc::clone(proxy);
-            let pauses = pauses(rng);
+            let pauses = random_pauses(rng);
             self.flapping = Some(tokio::spawn(async move {
                 for (turn, pause) in pauses.into_iter().enumerate() {
                     tokio::time::sleep(Duration::from_millis(pause)).await;
-                    proxy.set(if turn % 2 == 0 { Rules::new() } else { rules.clone() });
+                    proxy.set_rules(if turn % 2 == 0 { Rules::new() } else { rules.clone() });
                 }
             }));
         }
 
         Ok(match seen {
             Some(touched) => Injection::observed(
-                &hit,
+                &servers,
                 name,
                 format!("{touched} chunks or connections held or reset"),
             ),
-            // If only root may inspect the servers' processes, the proxy cannot attribute their
-            // connections.
+            // The usual cause is that only root may inspect the servers' processes. The proxy then
+            // cannot tell which server opened a connection, so no rule matches.
             None => Injection::unobserved(
-                &hit,
+                &servers,
                 name,
                 "nothing was held; is /proc/PID/fd of the servers readable?",
             ),
@@ -288,7 +313,7 @@ impl Partition {
     }
 }
 
-fn pauses(rng: &mut StdRng) -> Vec<u64> {
+fn random_pauses(rng: &mut StdRng) -> Vec<u64> {
     (0..200).map(|_| rng.random_range(200..1500)).collect()
 }
 
@@ -302,27 +327,27 @@ fn rules(cut: Cut, hit: &[u64], hosts: &[u64]) -> Rules {
     };
 
     let mut rules = Rules::new();
-    let mut insert = |from: u64, to: u64| {
+    let mut add_rule = |from: u64, to: u64| {
         rules.insert(Ends { from, to }, rule);
     };
     match (cut, hit) {
         (Cut::Bridge, [follower, leader]) => {
-            insert(*follower, *leader);
-            insert(*leader, *follower);
+            add_rule(*follower, *leader);
+            add_rule(*leader, *follower);
         }
-        (Cut::OneWay, [follower, leader]) => insert(*leader, *follower),
+        (Cut::OneWay, [follower, leader]) => add_rule(*leader, *follower),
         (_, hit) => {
             for host in hit {
                 for other in hosts.iter().filter(|other| *other != host) {
-                    insert(*host, *other);
+                    add_rule(*host, *other);
                     if cut != Cut::NewOnly {
-                        insert(*other, *host);
+                        add_rule(*other, *host);
                     }
                 }
 
                 if cut == Cut::Host {
-                    insert(*host, CLIENTS);
-                    insert(CLIENTS, *host);
+                    add_rule(*host, CLIENTS);
+                    add_rule(CLIENTS, *host);
                 }
             }
         }
@@ -335,8 +360,8 @@ impl Fault for Partition {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             match world.proxy() {
-                Some(proxy) => self.by_proxy(world, proxy, rng).await,
-                None => self.by_nft(world, rng).await,
+                Some(proxy) => self.inject_at_proxy(world, proxy, rng).await,
+                None => self.inject_with_nft(world, rng).await,
             }
         })
     }
@@ -345,25 +370,26 @@ impl Fault for Partition {
         Box::pin(async move {
             if let Some(task) = self.flapping.take() {
                 task.abort();
-                // The task may be between two commands. Once it has ended, no further command runs.
+                // Wait until the task has ended, so that it cannot install the rules again after
+                // they are cleared below.
                 drop(task.await);
             }
 
             if let Some(proxy) = world.proxy() {
                 let touched = proxy.touched();
-                proxy.set(Rules::new());
+                proxy.set_rules(Rules::new());
                 restart_stopped(world).await?;
                 return Ok(format!("{touched} chunks or connections held or reset in all"));
             }
 
-            let sum = AtomicU64::new(0);
+            let mut sum = 0;
             for server in world.servers().iter().filter(|server| server.network.is_some()) {
-                sum.fetch_add(counted(server, "inet").await.unwrap_or(0), Ordering::SeqCst);
+                sum += read_packet_count(server, "inet").await.unwrap_or(0);
                 load_rules(server, CLEAR).await?;
             }
 
             restart_stopped(world).await?;
-            Ok(format!("{} packets counted in all", sum.into_inner()))
+            Ok(format!("{sum} packets counted in all"))
         })
     }
 }
@@ -382,7 +408,7 @@ mod tests {
 
     #[test]
     fn table_has_one_rule_per_line_and_clears_the_old_table() {
-        let text = table(&isolate(&["10.77.0.2".to_owned()]));
+        let text = format_table(&isolation_rules(&["10.77.0.2".to_owned()]));
 
         assert!(text.starts_with(CLEAR), "{text}");
         assert!(text.lines().all(|line| line.matches("counter").count() <= 1), "{text}");

@@ -4,7 +4,8 @@ use rand::rngs::StdRng;
 use rustix::process::Signal;
 
 use super::{
-    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, poll_until, restart_stopped, targets,
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, Targets, poll_until, restart_stopped,
+    select_targets,
 };
 use crate::env::World;
 
@@ -20,20 +21,22 @@ pub(super) fn state(pid: u32) -> Option<char> {
 impl Fault for Pause {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, self.0, rng).await?;
-            for server in &hit {
+            let Targets { servers, name: target } = select_targets(world, self.0, rng).await?;
+            for server in &servers {
                 server.signal(Signal::STOP);
             }
 
-            let stopped = poll_until(EFFECT_TIMEOUT, || async {
-                let is_stopped = |pid: Option<u32>| pid.and_then(state) == Some('T');
-                hit.iter().all(|server| is_stopped(server.pid())).then_some(())
-            });
-            Ok(match stopped.await {
-                Some(()) => {
-                    Injection::observed(&hit, target, "the process is in state T (stopped)")
-                }
-                None => Injection::unobserved(&hit, target, "the process is not in state T"),
+            let is_stopped = poll_until(EFFECT_TIMEOUT, || async {
+                let are_all_stopped =
+                    servers.iter().all(|server| server.pid().and_then(state) == Some('T'));
+                are_all_stopped.then_some(())
+            })
+            .await
+            .is_some();
+            Ok(if is_stopped {
+                Injection::observed(&servers, target, "the process is in state T (stopped)")
+            } else {
+                Injection::unobserved(&servers, target, "the process is not in state T")
             })
         })
     }

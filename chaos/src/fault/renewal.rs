@@ -15,7 +15,8 @@ use super::{Fault, Injection, Step, poll_until};
 use crate::env::{Server, World};
 use crate::history::Effect;
 
-/// Age of the installed certificates, in days. They are valid for 15 more days, and are due.
+/// Age of the installed certificates, in days. At this age they are valid for 15 more days, so they
+/// are due for renewal.
 const AGE_DAYS: u64 = 350;
 /// A renewed certificate has more than this many days left.
 const RENEWED_DAYS: u32 = 59;
@@ -35,9 +36,9 @@ impl RenewUnderFault {
 
 /// Gives every server a certificate that is due for renewal.
 fn age_certificates(world: &World) -> anyhow::Result<()> {
-    let issued = SystemClock.now().as_millis().saturating_sub(AGE_DAYS * DAY_MS);
+    let issued_at = SystemClock.now().as_millis().saturating_sub(AGE_DAYS * DAY_MS);
     for server in world.servers() {
-        world.credentials().reissue_at(server, Timestamp::from_millis(issued))?;
+        world.credentials().reissue_at(server, Timestamp::from_millis(issued_at))?;
     }
 
     for server in world.servers() {
@@ -54,18 +55,23 @@ async fn is_renewed(server: &Server) -> bool {
         && metric(server, &FaultKind::CertificateRenewal.series(server.id())).await == Some(0.0)
 }
 
-/// Waits until a server has renewed its certificate and, if `logged_after` is given, has logged
-/// that after this offset of its log. Records a finding otherwise.
+/// Waits until a server has renewed its certificate. If `logged_after` is given, the server must
+/// also have logged the renewal after that offset of its log. Records a finding on timeout.
 async fn expect_renewal(world: &World, server: &Server, logged_after: Option<u64>) {
-    let renewed = poll_until(RENEWAL_TIMEOUT, || async {
-        let logged = logged_after.is_none_or(|offset| server.log_since(offset).contains(RENEWED));
-        (logged && is_renewed(server).await).then_some(())
-    });
+    let renewal = poll_until(RENEWAL_TIMEOUT, || async {
+        let is_logged =
+            logged_after.is_none_or(|offset| server.log_since(offset).contains(RENEWED));
+        if !is_logged {
+            return None;
+        }
+        is_renewed(server).await.then_some(())
+    })
+    .await;
 
-    if renewed.await.is_none() {
+    if renewal.is_none() {
         let id = server.id();
         let last = server.last_line();
-        world.finding("renewal", true, format!("node {id} did not renew its certificate: {last}"));
+        world.record_anomaly("renewal", format!("node {id} did not renew its certificate: {last}"));
     }
 }
 
@@ -76,9 +82,12 @@ impl Fault for RenewUnderFault {
             let mut injection = self.0.install(world, rng).await?;
             let Effect::Installed { seen } = &injection.effect else { return Ok(injection) };
 
-            let healthy =
-                world.servers().iter().filter(|server| !injection.nodes.contains(&server.id()));
-            let healthy: Vec<_> = healthy.map(|server| (server, server.log_length())).collect();
+            let healthy: Vec<_> = world
+                .servers()
+                .iter()
+                .filter(|server| !injection.nodes.contains(&server.id()))
+                .map(|server| (server, server.log_length()))
+                .collect();
             age_certificates(world)?;
             for (server, offset) in &healthy {
                 expect_renewal(world, server, Some(*offset)).await;
@@ -92,11 +101,11 @@ impl Fault for RenewUnderFault {
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
-            let healed = self.0.heal(world).await?;
+            let description = self.0.heal(world).await?;
             for server in world.servers() {
                 expect_renewal(world, server, None).await;
             }
-            Ok(healed)
+            Ok(description)
         })
     }
 }

@@ -9,14 +9,15 @@ use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 
 use super::{
-    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until,
-    restart_stopped, targets,
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, Targets, mark_at_risk, poll_until,
+    restart_stopped, select_targets,
 };
 use crate::env::{Server, World, cgroup, files};
 
 /// The bytes that one process of [`reserve_memory`] holds.
 const RESERVE_STEP: u64 = 8 << 20;
-/// The number of those processes. A server that grows by more than their 512 MiB is killed.
+/// The number of processes that [`reserve_memory`] starts for one server. Together they hold 512
+/// MiB, so a server that grows by more than that is killed.
 const RESERVE_PROCESSES: usize = 64;
 
 /// The resource that is limited.
@@ -61,7 +62,8 @@ fn interface() -> Interface {
         Interface {
             cpu_quota: "cpu.max",
             memory_usage: "memory.current",
-            // Version 1 refuses a limit that is too low, whereas `memory.max` kills the server.
+            // Use `memory.high`, which throttles the server. `memory.max` would kill the server if
+            // the limit is too low, whereas version 1 just refuses that limit.
             memory_limit: "memory.high",
             memory_events_file: "memory.events",
             memory_events_prefix: "high",
@@ -84,19 +86,20 @@ fn group(server: &Server, kind: &str) -> anyhow::Result<PathBuf> {
     Ok(group)
 }
 
-fn counter(path: PathBuf, name: &str) -> u64 {
+fn read_counter(path: PathBuf, name: &str) -> u64 {
     let text = std::fs::read_to_string(path).unwrap_or_default();
-    let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
-    value.unwrap_or(0)
+    text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or(0)
 }
 
 /// Starts a process that holds memory in a cgroup, and that the OOM killer selects before the
 /// server.
 ///
-/// Version 1 enforces its limit with the OOM killer. With these processes, a growing server stays
-/// at the limit instead of being killed, as with `memory.high` in version 2.
+/// Version 1 of cgroups enforces its limit with the OOM killer. When the server grows, the OOM
+/// killer ends one of these processes, which frees memory. The server thus stays at the limit
+/// instead of being killed, as with `memory.high` in version 2.
 async fn reserve_memory(group: &Path) -> anyhow::Result<Child> {
-    // dd fills its buffer and then blocks on the pipe, so it also ends if the harness is killed.
+    // dd fills its buffer and then blocks while writing it to the pipe. If the harness is killed,
+    // the pipe closes and dd ends too.
     let script = format!(
         "echo $$ > cgroup.procs; echo 1000 > /proc/self/oom_score_adj
          exec dd if=/dev/zero bs={RESERVE_STEP} count=1"
@@ -116,12 +119,13 @@ impl Starve {
     }
 
     /// Applies the limit. Returns the counter that shows its effect.
-    async fn limit(&mut self, server: &Server) -> anyhow::Result<EffectCounter> {
+    async fn apply_limit(&mut self, server: &Server) -> anyhow::Result<EffectCounter> {
         let names = interface();
         match self.resource {
             Resource::Cpu => {
                 let group = group(server, "cpu")?;
-                // The period of a new cgroup is 100,000 microseconds.
+                // 5,000 microseconds are 5% of the period of a new cgroup, which is 100,000
+                // microseconds.
                 files::write_kernel_file(&group.join(names.cpu_quota), "5000")?;
 
                 Ok(EffectCounter {
@@ -132,18 +136,26 @@ impl Starve {
             }
             Resource::Memory => {
                 let group = group(server, "memory")?;
-                let used = counter(group.join(names.memory_usage), "");
+                let used_bytes = read_counter(group.join(names.memory_usage), "");
                 while !cgroup::is_unified() && self.reserve.len() < RESERVE_PROCESSES {
-                    self.reserve.push(reserve_memory(&group).await?);
+                    let process = reserve_memory(&group).await?;
+                    self.reserve.push(process);
                 }
-                let reserved = counter(group.join(names.memory_usage), "").saturating_sub(used);
+                let reserved_bytes =
+                    read_counter(group.join(names.memory_usage), "").saturating_sub(used_bytes);
 
-                // The page cache can be reclaimed, but the server needs some memory to keep
-                // running. A new server may use less than that, and must reach its limit too.
-                let mut limit = (used / 2).max(24 << 20).min(used);
+                // Halve the memory, which is possible because the page cache can be reclaimed.
+                // Leave at least 24 MiB, so that the server keeps running. If a new server uses
+                // less than that, limit it to its current usage, so that it still reaches the
+                // limit.
+                let mut limit = (used_bytes / 2).max(24 << 20).min(used_bytes);
                 let file = group.join(names.memory_limit);
-                while files::write_kernel_file(&file, &(reserved + limit).to_string()).is_err()
-                    && limit < used * 2
+
+                // Version 1 refuses a limit that is too low. Raise it by 1 MiB until it is
+                // accepted.
+                while files::write_kernel_file(&file, &(reserved_bytes + limit).to_string())
+                    .is_err()
+                    && limit < used_bytes * 2
                 {
                     limit += 1 << 20;
                 }
@@ -161,18 +173,24 @@ impl Starve {
 impl Fault for Starve {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, TargetSelector::Any, rng).await?;
-            mark_at_risk(&hit);
-            let server = *hit.first().context("no target server")?;
-            let EffectCounter { file, prefix, unit } = self.limit(server).await?;
+            let Targets { servers, name: target } =
+                select_targets(world, TargetSelector::Any, rng).await?;
+            mark_at_risk(&servers);
+            let server = *servers.first().context("no target server")?;
+            let EffectCounter { file, prefix, unit } = self.apply_limit(server).await?;
 
-            let before = counter(file.clone(), prefix);
-            let more = poll_until(EFFECT_TIMEOUT, || async {
-                counter(file.clone(), prefix).checked_sub(before).filter(|more| *more > 0)
-            });
-            Ok(match more.await {
-                Some(more) => Injection::observed(&hit, target, format!("{more} {unit}")),
-                None => Injection::unobserved(&hit, target, format!("no {unit}")),
+            let before = read_counter(file.clone(), prefix);
+            let increase = poll_until(EFFECT_TIMEOUT, || async {
+                read_counter(file.clone(), prefix)
+                    .checked_sub(before)
+                    .filter(|increase| *increase > 0)
+            })
+            .await;
+            Ok(match increase {
+                Some(increase) => {
+                    Injection::observed(&servers, target, format!("{increase} {unit}"))
+                }
+                None => Injection::unobserved(&servers, target, format!("no {unit}")),
             })
         })
     }

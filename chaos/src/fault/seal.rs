@@ -1,4 +1,5 @@
-//! A server that restarts without the root key, as every server does whose key is held in shares.
+//! Restarts a server without the root key, so that it stays sealed. If the root key is held in
+//! shares, every server restarts in this state.
 
 use anyhow::Context as _;
 use holdfast_devtools::local_cluster::http_get;
@@ -24,24 +25,22 @@ impl Fault for Seal {
             // The original configuration is restored even if the start fails.
             server.kill().await?;
             files::write(&path, config.to_string().as_bytes())?;
-            let started = world.start(server).await;
+            let start_result = world.start(server).await;
             files::write(&path, original.as_bytes())?;
-            started?;
+            start_result?;
 
-            let sealed = poll_until(LEADER_TIMEOUT, || async {
-                let (status, text) = http_get(&server.addresses.http, "/readyz").await.ok()?;
-                (status == 200 && text.contains("sealed")).then_some(())
-            });
+            let is_sealed = poll_until(LEADER_TIMEOUT, || async {
+                let response = http_get(&server.addresses.http, "/readyz").await.ok()?;
+                (response.status == 200 && response.body.contains("sealed")).then_some(())
+            })
+            .await
+            .is_some();
+
             let target = format!("node {}", server.id());
-            Ok(match sealed.await {
-                Some(()) => {
-                    Injection::observed(&[server], target, "/readyz reports ready and sealed")
-                }
-                None => Injection::unobserved(
-                    &[server],
-                    target,
-                    "/readyz does not report ready and sealed",
-                ),
+            Ok(if is_sealed {
+                Injection::observed(&[server], target, "/readyz reports ready and sealed")
+            } else {
+                Injection::unobserved(&[server], target, "/readyz does not report ready and sealed")
             })
         })
     }

@@ -20,8 +20,14 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Changes a setting as a base fault begins, and again while it lasts.
 pub(crate) struct SettingsUnderFault {
     base: Box<dyn Fault>,
-    /// The last acknowledged value, and its revision.
-    acknowledged: Option<(String, u64)>,
+    /// The last acknowledged change.
+    acknowledged: Option<SettingChange>,
+}
+
+/// A value of the setting, and the revision that stored it.
+struct SettingChange {
+    value: String,
+    revision: u64,
 }
 
 impl SettingsUnderFault {
@@ -31,51 +37,58 @@ impl SettingsUnderFault {
 }
 
 /// Sets the setting, and returns the revision; `None` if no attempt was acknowledged.
-async fn set(world: &World, value: &str) -> Option<u64> {
+async fn change_setting(world: &World, value: &str) -> Option<u64> {
+    let dry_run = false;
     let changes = [(SETTING.to_owned(), value.to_owned())];
     poll_until(TIMEOUT, || async {
-        Some(world.administrator().ok()?.set_settings(&changes, false).await.ok()?.revision)
+        let response = world.administrator().ok()?.set_settings(&changes, dry_run).await.ok()?;
+        Some(response.revision)
     })
     .await
 }
 
 /// Waits until a server reports that it has applied the revision. Records a finding otherwise.
 async fn expect_applied(world: &World, server: &Server, revision: u64) {
-    let is_current = |member: &v1::MemberStatus| {
-        member.node.as_ref().is_some_and(|node| node.node_id == server.id())
-            && member.settings_revision >= revision
-            && member.settings_error.is_empty()
-    };
-    let applied = poll_until(TIMEOUT, || async {
-        let status = world.administrator_of(server).ok()?.status(false).await.ok()?;
-        status.members.iter().any(is_current).then_some(())
-    });
+    let is_applied = poll_until(TIMEOUT, || async {
+        let status = world.administrator_of(server).ok()?.status().await.ok()?;
+        status.members.iter().any(|member| has_applied(member, server, revision)).then_some(())
+    })
+    .await
+    .is_some();
 
-    if applied.await.is_none() {
+    if !is_applied {
         let problem =
             format!("node {} did not apply revision {revision} of the settings", server.id());
-        world.finding("converge", true, problem);
+        world.record_anomaly("converge", problem);
     }
+}
+
+/// Returns whether `member` is this server and has applied the revision without an error.
+fn has_applied(member: &v1::MemberStatus, server: &Server, revision: u64) -> bool {
+    member.node.as_ref().is_some_and(|node| node.node_id == server.id())
+        && member.settings_revision >= revision
+        && member.settings_error.is_empty()
 }
 
 impl Fault for SettingsUnderFault {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let [first, second] = [(); 2].map(|()| format!("notice {}", rng.random::<u32>()));
-            let (raced, injection) =
-                tokio::join!(set(world, &first), self.base.install(world, rng));
+            let first = format!("notice {}", rng.random::<u32>());
+            let second = format!("notice {}", rng.random::<u32>());
+            let (first_revision, injection) =
+                tokio::join!(change_setting(world, &first), self.base.install(world, rng));
             let mut injection = injection?;
             let Effect::Installed { seen } = &injection.effect else { return Ok(injection) };
 
-            let Some(revision) = raced.and(set(world, &second).await) else {
-                world.finding(
+            let second_revision = change_setting(world, &second).await;
+            let Some(revision) = first_revision.and(second_revision) else {
+                world.record_anomaly(
                     "converge",
-                    true,
                     "no change of a setting was acknowledged".to_owned(),
                 );
                 return Ok(injection);
             };
-            self.acknowledged = Some((second, revision));
+            self.acknowledged = Some(SettingChange { value: second, revision });
 
             for server in
                 world.servers().iter().filter(|server| !injection.nodes.contains(&server.id()))
@@ -91,8 +104,10 @@ impl Fault for SettingsUnderFault {
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
-            let healed = self.base.heal(world).await?;
-            let Some((value, revision)) = self.acknowledged.take() else { return Ok(healed) };
+            let description = self.base.heal(world).await?;
+            let Some(SettingChange { value, revision }) = self.acknowledged.take() else {
+                return Ok(description);
+            };
 
             for server in world.servers() {
                 expect_applied(world, server, revision).await;
@@ -100,10 +115,10 @@ impl Fault for SettingsUnderFault {
 
             let settings = world.administrator()?.settings().await?;
             if !settings.iter().any(|setting| setting.key == SETTING && setting.value == value) {
-                world.finding("converge", true, format!("the acknowledged {SETTING} is lost"));
+                world.record_anomaly("converge", format!("the acknowledged {SETTING} is lost"));
             }
 
-            Ok(healed)
+            Ok(description)
         })
     }
 }

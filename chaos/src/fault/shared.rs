@@ -13,8 +13,8 @@ use tokio::process::{Child, Command};
 
 use super::pause::state;
 use super::{
-    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until,
-    restart_stopped, targets,
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, Targets, mark_at_risk, poll_until,
+    restart_stopped, select_targets,
 };
 use crate::env::command::call;
 use crate::env::disk::{SHARE, is_mounted};
@@ -23,22 +23,25 @@ use crate::env::{RECOVERY_TIMEOUT, Server, World, files};
 /// Time allowed for all servers to access the share after a change of the backup settings.
 const ACCESS_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
+fn send_signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
     let pid = Pid::from_raw(i32::try_from(pid)?).context("no process id")?;
     Ok(kill_process(pid, signal)?)
 }
 
-/// Changes a setting. The life-cycle client approves a proposal in its next round.
-async fn set(world: &World, key: &str, value: String) -> anyhow::Result<()> {
+/// Changes a setting. If the change needs a second administrator's approval, retries until the
+/// life-cycle client has approved it, which that client does in its next round.
+async fn change_setting(world: &World, key: &str, value: String) -> anyhow::Result<()> {
     let client = world.administrator()?;
+    let dry_run = false;
     let changes = [(key.to_owned(), value)];
-    let applied = poll_until(ACCESS_TIMEOUT, || async {
-        match client.set_settings(&changes, false).await {
+    poll_until(ACCESS_TIMEOUT, || async {
+        match client.set_settings(&changes, dry_run).await {
             Err(error) if error.is_pending() => None,
-            decided => Some(decided),
+            decision => Some(decision),
         }
-    });
-    applied.await.with_context(|| format!("nobody has approved the change of {key}"))??;
+    })
+    .await
+    .with_context(|| format!("nobody has approved the change of {key}"))??;
     Ok(())
 }
 
@@ -69,27 +72,35 @@ impl Fault for HungShare {
             let target = "the backup location";
             std::fs::create_dir_all(&share)?;
 
-            let mut bindfs = Command::new("bindfs");
-            bindfs.args(["-f", "-o", "nonempty"]).args([&share, &share]);
-            bindfs.stdin(Stdio::null()).process_group(0);
-            let bindfs = self.0.insert(bindfs.spawn().context("running bindfs")?);
+            let bindfs = Command::new("bindfs")
+                .args(["-f", "-o", "nonempty"])
+                .args([&share, &share])
+                .stdin(Stdio::null())
+                .process_group(0)
+                .spawn()
+                .context("running bindfs")?;
+            let bindfs = self.0.insert(bindfs);
             let pid = bindfs.id().context("bindfs ended at once")?;
             world.registry().register_process(pid);
 
-            let mounted = poll_until(EFFECT_TIMEOUT, || async { is_mounted(&share).then_some(()) });
-            mounted.await.context("bindfs did not mount the share")?;
-            set(world, "backup.to", share.display().to_string()).await?;
+            poll_until(EFFECT_TIMEOUT, || async { is_mounted(&share).then_some(()) })
+                .await
+                .context("bindfs did not mount the share")?;
+            change_setting(world, "backup.to", share.display().to_string()).await?;
 
-            signal(pid, Signal::STOP)?;
+            send_signal(pid, Signal::STOP)?;
             let time = format!("{:02}:{:02}", rng.random_range(0..24), rng.random_range(0..60));
-            set(world, "backup.at", time).await?;
+            change_setting(world, "backup.at", time).await?;
 
-            let waiting = poll_until(ACCESS_TIMEOUT, || async {
+            let are_all_waiting = poll_until(ACCESS_TIMEOUT, || async {
                 world.servers().iter().all(waits_for_fuse).then_some(())
-            });
-            Ok(match waiting.await {
-                Some(()) => Injection::observed(&[], target, "every server waits for the mount"),
-                None => Injection::unobserved(&[], target, "a server does not wait for the mount"),
+            })
+            .await
+            .is_some();
+            Ok(if are_all_waiting {
+                Injection::observed(&[], target, "every server waits for the mount")
+            } else {
+                Injection::unobserved(&[], target, "a server does not wait for the mount")
             })
         })
     }
@@ -99,23 +110,26 @@ impl Fault for HungShare {
             let share = Self::path(world)?;
             if let Some(mut bindfs) = self.0.take() {
                 if let Some(pid) = bindfs.id() {
-                    signal(pid, Signal::CONT)?;
+                    send_signal(pid, Signal::CONT)?;
                 }
 
-                // The mount is detached, so that calls in progress finish. bindfs then exits, and
-                // the directory below the mount has the same files.
+                // Unmount lazily, so that calls in progress can finish; bindfs then exits. The
+                // share was mounted over itself, so the servers still find the same files at this
+                // path.
                 if is_mounted(&share) {
                     call("umount", &["--lazy", &share.display().to_string()]).await?;
                 }
                 bindfs.wait().await?;
 
-                let stored = poll_until(RECOVERY_TIMEOUT, || async {
-                    let backups = world.administrator().ok()?.status(false).await.ok()?.backups?;
+                let has_backup = poll_until(RECOVERY_TIMEOUT, || async {
+                    let backups = world.administrator().ok()?.status().await.ok()?.backups?;
                     (backups.newest_ms > 0 && backups.late_ms == 0).then_some(())
-                });
-                if stored.await.is_none() {
+                })
+                .await
+                .is_some();
+                if !has_backup {
                     let problem = "no backup was stored after the share had recovered".to_owned();
-                    world.finding("backup", true, problem);
+                    world.record_anomaly("backup", problem);
                 }
             }
 
@@ -131,38 +145,47 @@ pub(crate) struct HungNameServers;
 impl Fault for HungNameServers {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, follower) = targets(world, TargetSelector::Follower, rng).await?;
-            let server = *hit.first().context("no target server")?;
+            let Targets { servers, name: follower } =
+                select_targets(world, TargetSelector::Follower, rng).await?;
+            let server = *servers.first().context("no target server")?;
             let target = format!("all name servers, while {follower} restarts");
 
             let pids: Vec<_> = world.all().filter_map(|server| server.name_server).collect();
-            pids.iter().try_for_each(|pid| signal(*pid, Signal::STOP))?;
+            for pid in &pids {
+                send_signal(*pid, Signal::STOP)?;
+            }
 
-            mark_at_risk(&hit);
+            mark_at_risk(&servers);
             server.kill().await?;
             world.start(server).await?;
 
-            let rejoined = poll_until(RECOVERY_TIMEOUT, || async {
-                let status = world.administrator_of(server).ok()?.status(true).await.ok()?;
+            let has_rejoined = poll_until(RECOVERY_TIMEOUT, || async {
+                let status =
+                    world.administrator_of(server).ok()?.status_of_all_members().await.ok()?;
                 status.members.iter().all(|member| member.unsealed && !member.lagging).then_some(())
-            });
-            if rejoined.await.is_none() {
+            })
+            .await
+            .is_some();
+            if !has_rejoined {
                 let problem = format!("{follower} did not rejoin while the name servers hung");
-                world.finding("converge", true, problem);
+                world.record_anomaly("converge", problem);
             }
 
             Ok(if pids.iter().all(|pid| state(*pid) == Some('T')) {
-                Injection::observed(&hit, target, "the name servers are in state T (stopped)")
+                Injection::observed(&servers, target, "the name servers are in state T (stopped)")
             } else {
-                Injection::unobserved(&hit, target, "a name server is not in state T")
+                Injection::unobserved(&servers, target, "a name server is not in state T")
             })
         })
     }
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
-            let mut pids = world.all().filter_map(|server| server.name_server);
-            pids.try_for_each(|pid| signal(pid, Signal::CONT))?;
+            for server in world.all() {
+                if let Some(pid) = server.name_server {
+                    send_signal(pid, Signal::CONT)?;
+                }
+            }
             restart_stopped(world).await
         })
     }

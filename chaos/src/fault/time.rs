@@ -8,8 +8,8 @@ use rand::rngs::StdRng;
 
 use super::disk::metric;
 use super::{
-    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until,
-    restart_stopped, targets,
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, Targets, mark_at_risk, poll_until,
+    restart_stopped, select_targets,
 };
 use crate::env::command::call;
 use crate::env::{Server, World, files};
@@ -21,7 +21,7 @@ pub(crate) struct ClockJump {
 }
 
 /// Writes the offset file, which libfaketime reads on every clock call.
-fn set(file: &Path, offset: &str) -> anyhow::Result<()> {
+fn write_offset(file: &Path, offset: &str) -> anyhow::Result<()> {
     // Write a temporary file and rename it, because the server may read the file at any time.
     let new = file.with_extension("new");
     files::write(&new, offset.as_bytes())?;
@@ -29,7 +29,7 @@ fn set(file: &Path, offset: &str) -> anyhow::Result<()> {
 }
 
 /// Returns the minute of the day of an RFC 3339 timestamp.
-fn minutes(time: &str) -> Option<i64> {
+fn minute_of_day(time: &str) -> Option<i64> {
     let (_, time) = time.trim().split_once('T')?;
     let mut parts = time.split(':');
     let hour: i64 = parts.next()?.parse().ok()?;
@@ -39,36 +39,37 @@ fn minutes(time: &str) -> Option<i64> {
 
 /// Returns the offset of a log timestamp from the system time, in minutes, within ±12 hours.
 fn offset_minutes(time: &str, now: i64) -> Option<i64> {
-    let difference = (minutes(time)? - now).rem_euclid(1440);
+    let difference = (minute_of_day(time)? - now).rem_euclid(1440);
     Some(if difference > 720 { difference - 1440 } else { difference })
 }
 
 async fn machine_time() -> Option<i64> {
-    minutes(&call("date", &["-u", "+%FT%T"]).await.ok()?)
+    let time = call("date", &["-u", "+%FT%T"]).await.ok()?;
+    minute_of_day(&time)
 }
 
 impl ClockJump {
     /// Returns evidence that the server sees a different time: its clock alarm or a log timestamp.
     async fn observe_jump(world: &World, server: &Server, log_offset: u64) -> Option<String> {
-        // Transfer leadership to make the server log something. It may well refuse, and then logs
-        // that.
+        // Transfer leadership to the server, so that it logs a line with a timestamp. The result
+        // does not matter, because the server logs a refusal too.
         let id = server.id().to_string();
         drop(world.holdfast(&["cluster", "transfer", &id]).await);
 
         poll_until(EFFECT_TIMEOUT, || async {
             for direction in ["ahead", "behind"] {
-                if metric(server, &format!("holdfast_clock_{direction}"))
-                    .await
-                    .is_some_and(|value| value > 0.0)
-                {
+                let alarm = metric(server, &format!("holdfast_clock_{direction}")).await;
+                if alarm.is_some_and(|value| value > 0.0) {
                     return Some(format!("the server reports that its clock is {direction}"));
                 }
             }
 
             let now = machine_time().await?;
-            let lines = server.lines_since(log_offset);
-            let mut offsets = lines.iter().filter_map(|line| offset_minutes(&line.time, now));
-            let offset = offsets.find(|offset| offset.abs() > 50)?;
+            let offset = server
+                .lines_since(log_offset)
+                .iter()
+                .filter_map(|line| offset_minutes(&line.time, now))
+                .find(|offset| offset.abs() > 50)?;
             Some(format!("its log is {offset} minutes off"))
         })
         .await
@@ -82,23 +83,24 @@ fn clock_file(server: &Server) -> PathBuf {
 impl Fault for ClockJump {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, self.selector, rng).await?;
-            mark_at_risk(&hit);
-            let server = *hit.first().context("no target server")?;
+            let Targets { servers, name: target } =
+                select_targets(world, self.selector, rng).await?;
+            mark_at_risk(&servers);
+            let server = *servers.first().context("no target server")?;
 
             // The server restarts under libfaketime, at first without an offset.
             let file = clock_file(server);
-            set(&file, "+0")?;
+            write_offset(&file, "+0")?;
             server.stop().await?;
             server.set_clock(Some(file.clone()));
             world.start(server).await?;
             world.wait_healthy().await?;
 
             let log_offset = server.log_length();
-            set(&file, self.offset)?;
+            write_offset(&file, self.offset)?;
             Ok(match Self::observe_jump(world, server, log_offset).await {
-                Some(seen) => Injection::observed(&hit, target, seen),
-                None => Injection::unobserved(&hit, target, "nothing shows another time"),
+                Some(seen) => Injection::observed(&servers, target, seen),
+                None => Injection::unobserved(&servers, target, "nothing shows another time"),
             })
         })
     }
@@ -107,7 +109,7 @@ impl Fault for ClockJump {
         Box::pin(async move {
             for server in world.servers() {
                 if clock_file(server).exists() {
-                    set(&clock_file(server), "+0")?;
+                    write_offset(&clock_file(server), "+0")?;
                     std::fs::remove_file(clock_file(server))?;
                     server.set_clock(None);
                     server.stop().await?;
@@ -128,31 +130,52 @@ pub(crate) struct AllClocksJump {
     pub(crate) alarm: &'static str,
 }
 
+/// The state of a server's clock alarm.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Alarm {
+    Raised,
+    Cleared,
+}
+
+/// The clock that a server runs with.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClockSource {
+    System,
+    FakeTime,
+}
+
 impl AllClocksJump {
     /// Sets all clocks, and returns whether every server's alarm then takes the value `expected`.
-    async fn set_all(&self, world: &World, offset: &str, expected: bool) -> anyhow::Result<bool> {
+    async fn set_all(&self, world: &World, offset: &str, expected: Alarm) -> anyhow::Result<bool> {
         for server in world.servers() {
-            set(&clock_file(server), offset)?;
+            write_offset(&clock_file(server), offset)?;
         }
 
-        let seen = poll_until(EFFECT_TIMEOUT, || async {
+        let is_reported = poll_until(EFFECT_TIMEOUT, || async {
             for server in world.servers() {
-                metric(server, self.alarm).await.filter(|value| (*value > 0.0) == expected)?;
+                let value = metric(server, self.alarm).await?;
+                let alarm = if value > 0.0 { Alarm::Raised } else { Alarm::Cleared };
+                if alarm != expected {
+                    return None;
+                }
             }
             Some(())
-        });
-        Ok(seen.await.is_some())
+        })
+        .await
+        .is_some();
+        Ok(is_reported)
     }
 }
 
 /// Restarts the servers one at a time, with or without libfaketime.
-async fn restart_each(world: &World, is_faked: bool) -> anyhow::Result<()> {
+async fn restart_each(world: &World, clock: ClockSource) -> anyhow::Result<()> {
+    let is_faked = clock == ClockSource::FakeTime;
     for server in world.servers() {
         server.set_at_risk(true);
         server.stop().await?;
 
         if is_faked {
-            set(&clock_file(server), "+0")?;
+            write_offset(&clock_file(server), "+0")?;
         } else if clock_file(server).exists() {
             std::fs::remove_file(clock_file(server))?;
         }
@@ -168,21 +191,24 @@ async fn restart_each(world: &World, is_faked: bool) -> anyhow::Result<()> {
 impl Fault for AllClocksJump {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            restart_each(world, true).await?;
-            let (hit, target) = targets(world, TargetSelector::All, rng).await?;
-            Ok(match self.set_all(world, self.offset, true).await? {
-                true => Injection::observed(&hit, target, format!("{} is 1 on all", self.alarm)),
-                false => Injection::unobserved(&hit, target, "not every server reports the jump"),
+            restart_each(world, ClockSource::FakeTime).await?;
+            let Targets { servers, name: target } =
+                select_targets(world, TargetSelector::All, rng).await?;
+            let is_reported = self.set_all(world, self.offset, Alarm::Raised).await?;
+            Ok(if is_reported {
+                Injection::observed(&servers, target, format!("{} is 1 on all", self.alarm))
+            } else {
+                Injection::unobserved(&servers, target, "not every server reports the jump")
             })
         })
     }
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
-            let has_ended = self.set_all(world, "+0", false).await?;
+            let has_ended = self.set_all(world, "+0", Alarm::Cleared).await?;
             anyhow::ensure!(has_ended, "{} stays 1 after the correction", self.alarm);
 
-            restart_each(world, false).await?;
+            restart_each(world, ClockSource::System).await?;
             Ok("the alarms ended when the clocks were corrected".to_owned())
         })
     }

@@ -43,13 +43,23 @@ impl ChangeUnderFault {
 struct ChangeLog(Vec<String>);
 
 impl ChangeLog {
-    async fn change(&mut self, world: &World, change: Change) -> anyhow::Result<bool> {
+    async fn make_change(&mut self, world: &World, change: Change) -> anyhow::Result<bool> {
         let before = Instant::now();
-        let made = world.change(change).await?;
+        let is_made = world.change(change).await?;
 
-        let word = if made { "made" } else { "not made" };
+        let word = if is_made { "made" } else { "not made" };
         self.0.push(format!("{change:?} {word} in {:.1?}", before.elapsed()));
-        Ok(made)
+        Ok(is_made)
+    }
+
+    /// Adds a node as a learner and promotes it. Returns whether both changes were acknowledged.
+    async fn admit(&mut self, world: &World, id: u64) -> anyhow::Result<bool> {
+        let is_learner = self.make_change(world, Change::AddLearner(id)).await?;
+        if !is_learner {
+            return Ok(false);
+        }
+
+        self.make_change(world, Change::Promote(id)).await
     }
 }
 
@@ -57,8 +67,10 @@ impl ChangeUnderFault {
     /// Returns a healthy follower to transfer leadership to.
     async fn transfer_target<'a>(world: &'a World, faulty: &[u64]) -> anyhow::Result<&'a Server> {
         let leader = world.leader(LEADER_TIMEOUT).await?.id();
-        let mut healthy = world.servers().iter().filter(|server| !faulty.contains(&server.id()));
-        healthy
+        world
+            .servers()
+            .iter()
+            .filter(|server| !faulty.contains(&server.id()))
             .find(|server| server.id() != leader)
             .context("there is no healthy follower to transfer leadership to")
     }
@@ -70,21 +82,20 @@ impl ChangeUnderFault {
     ) -> anyhow::Result<ChangeLog> {
         let spare = world.spare().id();
         let mut log = ChangeLog::default();
-        let joined = log.change(world, Change::AddLearner(spare)).await?
-            && log.change(world, Change::Promote(spare)).await?;
-        if !joined {
+        let has_joined = log.admit(world, spare).await?;
+        if !has_joined {
             return Ok(log);
         }
 
         // Sometimes make the new member the leader, so that the leader is the one removed.
-        let to = if rng.random_bool(0.3) {
+        let next_leader = if rng.random_bool(0.3) {
             spare
         } else {
             Self::transfer_target(world, faulty).await?.id()
         };
 
-        log.change(world, Change::Transfer(to)).await?;
-        log.change(world, Change::Remove(spare)).await?;
+        log.make_change(world, Change::Transfer(next_leader)).await?;
+        log.make_change(world, Change::Remove(spare)).await?;
         Ok(log)
     }
 
@@ -93,21 +104,21 @@ impl ChangeUnderFault {
         let mut log = ChangeLog::default();
         let old = *faulty.first().context("no server is faulty")?;
 
-        if log.change(world, Change::AddLearner(spare)).await?
-            && log.change(world, Change::Promote(spare)).await?
-        {
-            log.change(world, Change::Remove(old)).await?;
+        let has_joined = log.admit(world, spare).await?;
+        if has_joined {
+            log.make_change(world, Change::Remove(old)).await?;
         }
         Ok(log)
     }
 
     async fn join_without_quorum(world: &World) -> anyhow::Result<ChangeLog> {
         let change = Change::AddLearner(world.spare().id());
-        let word = if world.change_without_quorum(change).await? { "MADE" } else { "not made" };
+        let is_made = world.change_without_quorum(change).await?;
+        let word = if is_made { "MADE" } else { "not made" };
         Ok(ChangeLog(vec![format!("{change:?} {word}")]))
     }
 
-    async fn changes(
+    async fn make_changes(
         scenario: ChangeScenario,
         world: &World,
         faulty: &[u64],
@@ -125,19 +136,19 @@ impl Fault for ChangeUnderFault {
     fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             world.spare().set_at_risk(true);
-            // Start the spare before the fault: a new server does not depend on the others to
-            // start.
+            // Start the spare before the fault is injected. It only joins the cluster during the
+            // fault, and starting a new server does not involve the other servers.
             world.reprovision(world.spare()).await.context("the spare host's server")?;
 
             let mut injection = self.base.install(world, rng).await?;
             let Effect::Installed { seen } = &injection.effect else { return Ok(injection) };
 
-            let log = Self::changes(self.scenario, world, &injection.nodes, rng).await?;
+            let log = Self::make_changes(self.scenario, world, &injection.nodes, rng).await?;
             if let Some(status) = world.spare().ended().await? {
                 let spare = world.spare();
                 let problem =
                     format!("node {} ended ({status}): {}", spare.id(), spare.last_line());
-                world.finding("panic", true, problem);
+                world.record_anomaly("panic", problem);
             }
 
             let seen = format!("{seen}; meanwhile: {}", log.0.join(", "));
@@ -148,12 +159,12 @@ impl Fault for ChangeUnderFault {
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
-            let healed = self.base.heal(world).await?;
+            let description = self.base.heal(world).await?;
             world.leader(LEADER_TIMEOUT).await?;
             world.repair_membership().await?;
             world.wait_healthy().await?;
             world.record_members().await?;
-            Ok(format!("{healed}; members: {:?}", world.ids()))
+            Ok(format!("{description}; members: {:?}", world.ids()))
         })
     }
 }

@@ -2,7 +2,7 @@
 //! outages marked.
 
 use super::html::escape;
-use super::page::{seconds, time};
+use super::page::{format_duration, seconds};
 use crate::check::{KINDS, RunStats, SecondCounts};
 use crate::history::Micros;
 
@@ -41,19 +41,20 @@ struct Column {
 
 /// Renders the chart as SVG, with a title and a description.
 pub(super) fn timeline(figures: &RunStats) -> String {
-    let columns = columns(&figures.seconds);
-    let most = columns.iter().map(|column| column.rates.iter().sum::<f64>()).fold(1.0, f64::max);
+    let columns = average_into_columns(&figures.seconds);
+    let peak_rate =
+        columns.iter().map(|column| column.rates.iter().sum::<f64>()).fold(1.0, f64::max);
     let length = micros(figures.length).max(1_000_000.0);
 
-    let mut chart = Chart { figures, length, top: axis_maximum(most), svg: String::new() };
-    let lanes = chart.bands();
-    chart.grid();
-    chart.areas(&columns);
-    chart.phases();
-    chart.gaps();
+    let mut chart = Chart { figures, length, top: axis_maximum(peak_rate), svg: String::new() };
+    let lanes = chart.draw_bands();
+    chart.draw_grid();
+    chart.draw_areas(&columns);
+    chart.draw_phases();
+    chart.draw_gaps();
 
     let height = TOP + PLOT + 30.0 + LANE * lanes + 8.0;
-    let description = describe(figures, most);
+    let description = describe(figures, peak_rate);
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH:.0} {height:.0}\" \
          role=\"img\" aria-labelledby=\"chart-title chart-text\">\n\
@@ -65,32 +66,33 @@ pub(super) fn timeline(figures: &RunStats) -> String {
 }
 
 /// Returns a text description of the chart.
-pub(super) fn describe(figures: &RunStats, most: f64) -> String {
+pub(super) fn describe(figures: &RunStats, peak_rate: f64) -> String {
     let faults = figures.faults.iter().filter(|fault| fault.effect == "installed").count();
     let pause = figures.pauses.first().map_or_else(String::new, |(from, to)| {
         format!(
             " The longest time without an acknowledged escrow was {} at {}.",
-            time(to.saturating_sub(*from)),
-            time(*from)
+            format_duration(to.saturating_sub(*from)),
+            format_duration(*from)
         )
     });
 
     format!(
-        "Over {} the servers acknowledged up to {most:.0} operations a second; {faults} faults \
-         took effect.{pause}",
-        time(figures.length)
+        "Over {} the servers acknowledged up to {peak_rate:.0} operations a second; {faults} \
+         faults took effect.{pause}",
+        format_duration(figures.length)
     )
 }
 
-fn micros(at: Micros) -> f64 {
-    seconds(at) * 1_000_000.0
+fn micros(instant: Micros) -> f64 {
+    seconds(instant) * 1_000_000.0
 }
 
-/// Rounds up to a number whose quarters are also round.
-fn axis_maximum(most: f64) -> f64 {
-    let magnitude = 10_f64.powf(most.log10().floor());
+/// Rounds `peak_rate` up to a round number. The grid divides the axis into quarters, so these must
+/// be round too.
+fn axis_maximum(peak_rate: f64) -> f64 {
+    let magnitude = 10_f64.powf(peak_rate.log10().floor());
     let steps = [1.0, 2.0, 4.0, 6.0, 8.0, 10.0];
-    steps.iter().map(|step| step * magnitude).find(|top| *top >= most).unwrap_or(most)
+    steps.iter().map(|step| step * magnitude).find(|top| *top >= peak_rate).unwrap_or(peak_rate)
 }
 
 /// Returns the seconds between axis ticks, such that at most ten fit.
@@ -100,11 +102,11 @@ fn tick_interval(seconds: f64) -> f64 {
 }
 
 /// Averages the seconds into at most `MAX_COLUMNS` columns.
-fn columns(seconds: &[SecondCounts]) -> Vec<Column> {
+fn average_into_columns(seconds: &[SecondCounts]) -> Vec<Column> {
     let size = seconds.len().div_ceil(MAX_COLUMNS).max(1);
     let mut columns = Vec::new();
     for (index, chunk) in seconds.chunks(size).enumerate() {
-        let length = number(chunk.len());
+        let length = count_as_f64(chunk.len());
         let mut rates = [0.0; KINDS.len()];
         for second in chunk {
             for (rate, count) in rates.iter_mut().zip(second.ok) {
@@ -112,26 +114,26 @@ fn columns(seconds: &[SecondCounts]) -> Vec<Column> {
             }
         }
 
-        columns.push(Column { start: number(index.saturating_mul(size)), rates });
+        columns.push(Column { start: count_as_f64(index.saturating_mul(size)), rates });
     }
 
     columns
 }
 
-fn number(count: usize) -> f64 {
+fn count_as_f64(count: usize) -> f64 {
     f64::from(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
 impl Chart<'_> {
-    fn x(&self, at: f64) -> f64 {
-        LEFT + (at / self.length).clamp(0.0, 1.0) * (WIDTH - LEFT - 10.0)
+    fn x(&self, instant: f64) -> f64 {
+        LEFT + (instant / self.length).clamp(0.0, 1.0) * (WIDTH - LEFT - 10.0)
     }
 
     fn y(&self, rate: f64) -> f64 {
         TOP + PLOT - PLOT * (rate / self.top).clamp(0.0, 1.0)
     }
 
-    fn text(&mut self, x: f64, y: f64, anchor: &str, text: &str) {
+    fn draw_text(&mut self, x: f64, y: f64, anchor: &str, text: &str) {
         let text = escape(text);
         self.svg.push_str(&format!(
             "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{text}</text>\n"
@@ -140,9 +142,9 @@ impl Chart<'_> {
 
     /// Draws each fault as a band behind the curve and a labelled bar below it. Returns the number
     /// of bar rows.
-    fn bands(&mut self) -> f64 {
+    fn draw_bands(&mut self) -> f64 {
         let mut ends = [0.0_f64; MAX_LANES];
-        let mut used = 0;
+        let mut lanes_used = 0;
         for fault in self.figures.faults.iter().filter(|fault| fault.effect != "skipped") {
             let from = self.x(micros(fault.from));
             let to = self.x(micros(fault.to));
@@ -152,20 +154,23 @@ impl Chart<'_> {
                 fault.number,
                 fault.kind,
                 fault.target,
-                time(fault.to.saturating_sub(fault.from)),
-                time(fault.from),
+                format_duration(fault.to.saturating_sub(fault.from)),
+                format_duration(fault.from),
                 fault.effect
             );
 
+            // Use the first row whose last bar ends before this bar begins. `ends` holds the x
+            // coordinate from which each row is free.
             let lane = ends.iter().position(|end| *end <= from).unwrap_or(MAX_LANES - 1);
-            used = used.max(lane + 1);
-            // Reserve space for the label too.
-            let name_width = 6.2 * number(fault.kind.chars().count());
+            lanes_used = lanes_used.max(lane + 1);
+            // The label may be wider than the bar, so reserve space for it too, at an estimated
+            // width per character.
+            let name_width = 6.2 * count_as_f64(fault.kind.chars().count());
             if let Some(end) = ends.get_mut(lane) {
                 *end = from + width.max(name_width) + 4.0;
             }
 
-            let y = TOP + PLOT + 30.0 + LANE * number(lane);
+            let y = TOP + PLOT + 30.0 + LANE * count_as_f64(lane);
             self.svg.push_str(&format!(
                 "<g class=\"fault\"><title>{}</title>\
                  <rect class=\"band\" x=\"{from:.1}\" y=\"{TOP:.1}\" width=\"{width:.1}\" \
@@ -175,13 +180,13 @@ impl Chart<'_> {
                 escape(&label),
                 LANE - 3.0
             ));
-            self.text(from + 2.0, y + LANE - 6.0, "start", &fault.kind.clone());
+            self.draw_text(from + 2.0, y + LANE - 6.0, "start", &fault.kind.clone());
         }
 
-        number(used)
+        count_as_f64(lanes_used)
     }
 
-    fn grid(&mut self) {
+    fn draw_grid(&mut self) {
         for part in 0..=4_u32 {
             let rate = self.top * f64::from(part) / 4.0;
             let y = self.y(rate);
@@ -193,21 +198,21 @@ impl Chart<'_> {
 
             let label =
                 if rate.fract() == 0.0 { format!("{rate:.0}") } else { format!("{rate:.1}") };
-            self.text(LEFT - 6.0, y + 4.0, "end", &label);
+            self.draw_text(LEFT - 6.0, y + 4.0, "end", &label);
         }
 
         let step = tick_interval(self.length / 1_000_000.0);
         for mark in 0..=10_u32 {
-            let at = step * f64::from(mark) * 1_000_000.0;
-            if at <= self.length * 0.99 {
-                let label = format!("{:.0} s", at / 1_000_000.0);
-                self.text(self.x(at), TOP + PLOT + 16.0, "middle", &label);
+            let instant = step * f64::from(mark) * 1_000_000.0;
+            if instant <= self.length * 0.99 {
+                let label = format!("{:.0} s", instant / 1_000_000.0);
+                self.draw_text(self.x(instant), TOP + PLOT + 16.0, "middle", &label);
             }
         }
     }
 
     /// Draws a stacked area for each operation kind.
-    fn areas(&mut self, columns: &[Column]) {
+    fn draw_areas(&mut self, columns: &[Column]) {
         let mut below = vec![0.0; columns.len()];
         for (kind, (name, colour)) in KINDS.iter().zip(COLOURS).enumerate() {
             let mut over = String::new();
@@ -219,6 +224,8 @@ impl Chart<'_> {
                 let right = self.x(to * 1_000_000.0);
 
                 let low = self.y(*base);
+
+                // The fallback is unreachable, because `rates` has an entry for every kind.
                 *base += column.rates.get(kind).copied().unwrap_or(0.0);
                 let high = self.y(*base);
 
@@ -234,9 +241,9 @@ impl Chart<'_> {
         }
     }
 
-    fn phases(&mut self) {
-        for (at, name) in &self.figures.phases {
-            let x = self.x(micros(*at));
+    fn draw_phases(&mut self) {
+        for (start, name) in &self.figures.phases {
+            let x = self.x(micros(*start));
             self.svg.push_str(&format!(
                 "<line class=\"phase\" x1=\"{x:.1}\" y1=\"{TOP:.1}\" x2=\"{x:.1}\" \
                  y2=\"{:.1}\"/>\n",
@@ -253,7 +260,7 @@ impl Chart<'_> {
     }
 
     /// Draws the longest pauses as red brackets above the curve.
-    fn gaps(&mut self) {
+    fn draw_gaps(&mut self) {
         for (from, to) in self.figures.pauses.iter().take(MAX_MARKED_OUTAGES) {
             let length = to.saturating_sub(*from);
             if length < 250_000 {
@@ -263,7 +270,11 @@ impl Chart<'_> {
             let left = self.x(micros(*from));
             let right = self.x(micros(*to));
             let width = (right - left).max(2.0);
-            let label = format!("no escrow for {} from {} on", time(length), time(*from));
+            let label = format!(
+                "no escrow for {} from {} on",
+                format_duration(length),
+                format_duration(*from)
+            );
             self.svg.push_str(&format!(
                 "<rect class=\"gap\" x=\"{left:.1}\" y=\"{:.1}\" width=\"{width:.1}\" \
                  height=\"6\"><title>{}</title></rect>\n",

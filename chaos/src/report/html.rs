@@ -19,33 +19,47 @@ pub(super) fn escape(text: &str) -> String {
 }
 
 /// Wraps markup in an element.
-pub(super) fn around(name: &str, markup: &str) -> String {
+pub(super) fn wrap_in(name: &str, markup: &str) -> String {
     format!("<{name}>{markup}</{name}>\n")
 }
 
 /// Wraps escaped text in an element.
 pub(super) fn element(name: &str, text: &str) -> String {
-    around(name, &escape(text))
+    wrap_in(name, &escape(text))
 }
 
 /// Renders a list of texts, or nothing if there are none.
 pub(super) fn list<'t>(texts: impl IntoIterator<Item = &'t str>) -> String {
     let items: String = texts.into_iter().map(|text| element("li", text)).collect();
-    if items.is_empty() { items } else { around("ul", &items) }
+    if items.is_empty() { items } else { wrap_in("ul", &items) }
 }
 
-/// Renders a table of texts. The first cell of each row is its header, and each row may have a
-/// class.
-pub(super) fn table(caption: &str, head: &[&str], rows: &[(&str, Vec<String>)]) -> String {
+/// One row of a table.
+pub(super) struct Row {
+    /// The CSS class, which may be empty.
+    pub(super) class: &'static str,
+    /// The texts of the cells.
+    pub(super) cells: Vec<String>,
+}
+
+impl Row {
+    /// Creates a row without a class.
+    pub(super) const fn plain(cells: Vec<String>) -> Self {
+        Self { class: "", cells }
+    }
+}
+
+/// Renders a table of texts. The first cell of each row is its header.
+pub(super) fn table(caption: &str, head: &[&str], rows: &[Row]) -> String {
     let mut markup = element("caption", caption);
     let cells: String =
         head.iter().map(|name| format!("<th scope=\"col\">{}</th>", escape(name))).collect();
-    markup.push_str(&around("thead", &around("tr", &cells)));
+    markup.push_str(&wrap_in("thead", &wrap_in("tr", &cells)));
 
     let mut body = String::new();
-    for (class, cells) in rows {
-        body.push_str(&format!("<tr class=\"{}\">", escape(class)));
-        for (index, cell) in cells.iter().enumerate() {
+    for row in rows {
+        body.push_str(&format!("<tr class=\"{}\">", escape(row.class)));
+        for (index, cell) in row.cells.iter().enumerate() {
             let cell = escape(cell);
             if index == 0 {
                 body.push_str(&format!("<th scope=\"row\">{cell}</th>"));
@@ -56,7 +70,7 @@ pub(super) fn table(caption: &str, head: &[&str], rows: &[(&str, Vec<String>)]) 
         body.push_str("</tr>\n");
     }
 
-    markup.push_str(&around("tbody", &body));
+    markup.push_str(&wrap_in("tbody", &body));
     format!("<div class=\"wide\"><table>{markup}</table></div>\n")
 }
 
@@ -66,7 +80,9 @@ pub(super) fn format_utc(unix_ms: u64) -> String {
     let days = seconds / 86_400;
     let rest = seconds % 86_400;
 
-    // Count days from 1 March of year 0, so that leap days come last in a year.
+    // Count days from 1 March of year 0, so that a leap day is the last day of its year. The Unix
+    // epoch is day 719,468. An era is the 400-year cycle of the calendar, which has 146,097 days,
+    // and `shifted` is the month counted from March.
     let days = days.saturating_add(719_468);
     let era = days / 146_097;
     let day = days % 146_097;

@@ -1,7 +1,7 @@
 //! Renders the HTML report.
 
 use super::chart::{COLOURS, timeline};
-use super::html::{around, element, escape, format_utc, list, table};
+use super::html::{Row, element, escape, format_utc, list, table, wrap_in};
 use crate::check::{CheckResult, Distribution, Judgement, KINDS, Status, Verdict, bound};
 use crate::history::Micros;
 
@@ -14,16 +14,16 @@ pub(super) fn page(verdict: &Verdict) -> String {
     let title = format!("Holdfast chaos run: {word}{seed}");
 
     let mut main = element("h1", &title);
-    main.push_str(&banner(verdict));
-    main.push_str(&run_parameters(verdict));
-    main.push_str(&picture(verdict));
-    main.push_str(&checkers(verdict));
-    main.push_str(&faults(verdict));
-    main.push_str(&latency(verdict));
-    main.push_str(&gaps(verdict));
-    main.push_str(&outcomes(verdict));
-    main.push_str(&not_tested(verdict));
-    main.push_str(&repeat(verdict));
+    main.push_str(&render_banner(verdict));
+    main.push_str(&render_run_parameters(verdict));
+    main.push_str(&render_timeline(verdict));
+    main.push_str(&render_checkers(verdict));
+    main.push_str(&render_faults(verdict));
+    main.push_str(&render_latency(verdict));
+    main.push_str(&render_gaps(verdict));
+    main.push_str(&render_outcomes(verdict));
+    main.push_str(&render_not_tested(verdict));
+    main.push_str(&render_reproduction(verdict));
 
     format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
@@ -34,12 +34,12 @@ pub(super) fn page(verdict: &Verdict) -> String {
     )
 }
 
-pub(super) fn seconds(at: Micros) -> f64 {
-    std::time::Duration::from_micros(at).as_secs_f64()
+pub(super) fn seconds(micros: Micros) -> f64 {
+    std::time::Duration::from_micros(micros).as_secs_f64()
 }
 
 /// Formats a duration in human-readable units.
-pub(super) fn time(micros: Micros) -> String {
+pub(super) fn format_duration(micros: Micros) -> String {
     match micros {
         0..1000 => format!("{micros} µs"),
         1000..1_000_000 => format!("{:.1} ms", seconds(micros) * 1000.0),
@@ -48,7 +48,7 @@ pub(super) fn time(micros: Micros) -> String {
     }
 }
 
-fn banner(verdict: &Verdict) -> String {
+fn render_banner(verdict: &Verdict) -> String {
     let word = verdict.judgement.as_str();
     let meaning = match verdict.judgement {
         Judgement::Green => "All checks ran and passed.",
@@ -64,13 +64,13 @@ fn banner(verdict: &Verdict) -> String {
         escape(meaning),
         escape(&format!(
             "{ok} operations were acknowledged in {} under {faults} faults.",
-            time(verdict.figures.length)
+            format_duration(verdict.figures.length)
         )),
         list(verdict.reasons.iter().map(String::as_str))
     )
 }
 
-fn run_parameters(verdict: &Verdict) -> String {
+fn render_run_parameters(verdict: &Verdict) -> String {
     let Some(begin) = &verdict.begin else { return String::new() };
     let nodes: Vec<_> = begin.nodes.iter().map(u64::to_string).collect();
     let rows = [
@@ -82,11 +82,11 @@ fn run_parameters(verdict: &Verdict) -> String {
     ];
 
     let rows: Vec<_> =
-        rows.into_iter().map(|(name, value)| ("", vec![name.to_owned(), value])).collect();
+        rows.into_iter().map(|(name, value)| Row::plain(vec![name.to_owned(), value])).collect();
     table("What was run", &["What", "Value"], &rows)
 }
 
-fn picture(verdict: &Verdict) -> String {
+fn render_timeline(verdict: &Verdict) -> String {
     let mut markup = element("h2", "Timeline");
     markup.push_str(&timeline(&verdict.figures));
 
@@ -102,28 +102,43 @@ fn picture(verdict: &Verdict) -> String {
     );
     markup.push_str(&format!("<ul class=\"legend\">{legend}</ul>\n"));
 
-    let columns = verdict.figures.seconds.iter();
-    let most = columns.map(|second| second.ok.iter().sum::<u32>()).max().unwrap_or(0);
-    markup.push_str(&element("p", &super::chart::describe(&verdict.figures, f64::from(most))));
+    let peak_rate = verdict
+        .figures
+        .seconds
+        .iter()
+        .map(|second| second.ok.iter().sum::<u32>())
+        .max()
+        .unwrap_or(0);
+    let description = super::chart::describe(&verdict.figures, f64::from(peak_rate));
+    markup.push_str(&element("p", &description));
     markup
 }
 
-const fn status(result: &CheckResult) -> (&'static str, &'static str) {
-    match result.status {
-        Status::Held => ("held", "holds"),
-        Status::Violated => ("violated", "VIOLATED"),
-        Status::Undecided { .. } => ("undecided", "undecided"),
-        Status::NotChecked { .. } => ("not-checked", "not checked"),
-        Status::NotApplicable { .. } => ("not-applicable", "nothing to check"),
+const fn status_class(status: &Status) -> &'static str {
+    match status {
+        Status::Held => "held",
+        Status::Violated => "violated",
+        Status::Undecided { .. } => "undecided",
+        Status::NotChecked { .. } => "not-checked",
+        Status::NotApplicable { .. } => "not-applicable",
     }
 }
 
-fn checkers(verdict: &Verdict) -> String {
+const fn status_word(status: &Status) -> &'static str {
+    match status {
+        Status::Held => "holds",
+        Status::Violated => "VIOLATED",
+        Status::Undecided { .. } => "undecided",
+        Status::NotChecked { .. } => "not checked",
+        Status::NotApplicable { .. } => "nothing to check",
+    }
+}
+
+fn render_checkers(verdict: &Verdict) -> String {
     let mut markup = element("h2", "Checkers");
 
     let mut rows = Vec::new();
     for result in &verdict.results {
-        let (class, word) = status(result);
         let mut notes = result.notes.clone();
         if let Status::Undecided { why: reason }
         | Status::NotChecked { why: reason }
@@ -137,71 +152,57 @@ fn checkers(verdict: &Verdict) -> String {
         let checked = format!("{} {}", result.checked, result.unit);
         let cells = vec![
             result.name.to_owned(),
-            word.to_owned(),
+            status_word(&result.status).to_owned(),
             checked,
             violated,
             result.claim.to_owned(),
             notes.join("; "),
         ];
-        rows.push((class, cells));
+        rows.push(Row { class: status_class(&result.status), cells });
     }
 
     let head = ["Checker", "Result", "Checked", "Violations", "What it proves", "Notes"];
     markup.push_str(&table("Each reads the recorded history and nothing else.", &head, &rows));
 
     for result in verdict.results.iter().filter(|result| !result.violations.is_empty()) {
-        let items: Vec<_> = result
-            .violations
-            .iter()
-            .map(|violation| {
-                let ops: Vec<_> = violation.ops.iter().take(12).map(u64::to_string).collect();
-                let calls = if ops.is_empty() {
-                    String::new()
-                } else {
-                    format!(" [calls {}]", ops.join(", "))
-                };
-                format!("{}{calls}", violation.what)
-            })
-            .collect();
-
-        let summary =
-            element("summary", &format!("Violations of {}: {}", result.name, result.violated));
-        let items = list(items.iter().map(String::as_str));
-        markup.push_str(&format!("<details open=\"\">{summary}{items}</details>\n"));
+        markup.push_str(&render_violation_details(result));
     }
     markup
 }
 
-fn faults(verdict: &Verdict) -> String {
+/// Renders the violations that one checker found.
+fn render_violation_details(result: &CheckResult) -> String {
+    let mut items = Vec::new();
+    for violation in &result.violations {
+        let ops: Vec<_> = violation.ops.iter().take(12).map(u64::to_string).collect();
+        let calls =
+            if ops.is_empty() { String::new() } else { format!(" [calls {}]", ops.join(", ")) };
+        items.push(format!("{}{calls}", violation.what));
+    }
+
+    let summary =
+        element("summary", &format!("Violations of {}: {}", result.name, result.violated));
+    let item_list = list(items.iter().map(String::as_str));
+    format!("<details open=\"\">{summary}{item_list}</details>\n")
+}
+
+fn render_faults(verdict: &Verdict) -> String {
     let figures = &verdict.figures;
     let mut markup = element("h2", "Faults");
 
-    let longest = |outage: Option<_>| outage.map_or_else(String::new, time);
-    let spread = |spread: Distribution| match spread.count {
-        0 => String::new(),
-        1 => time(spread.max),
-        _ => format!("{}, {}, {}", time(spread.p50), time(spread.p99), time(spread.max)),
-    };
-
-    let rows: Vec<_> = figures
-        .counts
-        .iter()
-        .map(|(kind, count)| {
-            (
-                "",
-                vec![
-                    kind.clone(),
-                    count.installed.to_string(),
-                    count.skipped.to_string(),
-                    count.indeterminate.to_string(),
-                    longest(count.escrow),
-                    longest(count.disclose),
-                    bound(kind).map_or_else(|| "several are faulty".to_owned(), time),
-                    spread(count.write_gaps),
-                ],
-            )
-        })
-        .collect();
+    let mut rows = Vec::new();
+    for (kind, count) in &figures.counts {
+        rows.push(Row::plain(vec![
+            kind.clone(),
+            count.installed.to_string(),
+            count.skipped.to_string(),
+            count.indeterminate.to_string(),
+            count.escrow.map_or_else(String::new, format_duration),
+            count.disclose.map_or_else(String::new, format_duration),
+            bound(kind).map_or_else(|| "several are faulty".to_owned(), format_duration),
+            format_distribution(count.write_gaps),
+        ]));
+    }
 
     let head = [
         "Kind",
@@ -220,29 +221,23 @@ fn faults(verdict: &Verdict) -> String {
         &rows,
     ));
 
-    let rows: Vec<_> = figures
-        .faults
-        .iter()
-        .map(|fault| {
-            let until = if fault.healed {
-                time(fault.to.saturating_sub(fault.from))
-            } else {
-                "to the end".to_owned()
-            };
-            (
-                "",
-                vec![
-                    fault.number.to_string(),
-                    fault.kind.clone(),
-                    fault.target.clone(),
-                    time(fault.from),
-                    until,
-                    fault.effect.to_owned(),
-                    fault.why.clone(),
-                ],
-            )
-        })
-        .collect();
+    let mut rows = Vec::new();
+    for fault in &figures.faults {
+        let duration = if fault.healed {
+            format_duration(fault.to.saturating_sub(fault.from))
+        } else {
+            "to the end".to_owned()
+        };
+        rows.push(Row::plain(vec![
+            fault.number.to_string(),
+            fault.kind.clone(),
+            fault.target.clone(),
+            format_duration(fault.from),
+            duration,
+            fault.effect.to_owned(),
+            fault.why.clone(),
+        ]));
+    }
 
     let head = ["No.", "Kind", "Target", "At", "For", "Effect", "How that was seen, or why not"];
     let summary = element("summary", &format!("The schedule: {} faults", rows.len()));
@@ -251,24 +246,31 @@ fn faults(verdict: &Verdict) -> String {
     markup
 }
 
-fn latency(verdict: &Verdict) -> String {
-    let rows: Vec<_> = verdict
-        .figures
-        .latency
-        .iter()
-        .map(|latency| {
-            (
-                "",
-                vec![
-                    format!("{}, {} the faults", latency.what, latency.part),
-                    latency.count.to_string(),
-                    time(latency.p50),
-                    time(latency.p99),
-                    time(latency.max),
-                ],
-            )
-        })
-        .collect();
+/// Formats the median, p99 and maximum, or the only value.
+fn format_distribution(times: Distribution) -> String {
+    match times.count {
+        0 => String::new(),
+        1 => format_duration(times.max),
+        _ => format!(
+            "{}, {}, {}",
+            format_duration(times.p50),
+            format_duration(times.p99),
+            format_duration(times.max)
+        ),
+    }
+}
+
+fn render_latency(verdict: &Verdict) -> String {
+    let mut rows = Vec::new();
+    for latency in &verdict.figures.latency {
+        rows.push(Row::plain(vec![
+            format!("{}, {} the faults", latency.what, latency.part),
+            latency.count.to_string(),
+            format_duration(latency.p50),
+            format_duration(latency.p99),
+            format_duration(latency.max),
+        ]));
+    }
 
     let head = ["Operations", "Acknowledged", "Median", "p99", "Slowest"];
     let mut markup = element("h2", "Latency");
@@ -276,28 +278,19 @@ fn latency(verdict: &Verdict) -> String {
     markup
 }
 
-fn gaps(verdict: &Verdict) -> String {
-    let mut rows: Vec<_> = verdict
-        .figures
-        .gaps
-        .iter()
-        .take(10)
-        .map(|gap| {
-            let under = format!("{} (fault {})", gap.kind, gap.fault);
-            (
-                gap.to.saturating_sub(gap.from),
-                vec![
-                    gap.what.to_owned(),
-                    time(gap.from),
-                    time(gap.to.saturating_sub(gap.from)),
-                    under,
-                ],
-            )
-        })
-        .collect();
+fn render_gaps(verdict: &Verdict) -> String {
+    let mut longest_gaps: Vec<_> = verdict.figures.gaps.iter().take(10).collect();
+    longest_gaps.sort_by_key(|gap| std::cmp::Reverse(gap.to.saturating_sub(gap.from)));
 
-    rows.sort_by_key(|(length, _)| std::cmp::Reverse(*length));
-    let rows: Vec<_> = rows.into_iter().map(|(_, cells)| ("", cells)).collect();
+    let mut rows = Vec::new();
+    for gap in longest_gaps {
+        rows.push(Row::plain(vec![
+            gap.what.to_owned(),
+            format_duration(gap.from),
+            format_duration(gap.to.saturating_sub(gap.from)),
+            format!("{} (fault {})", gap.kind, gap.fault),
+        ]));
+    }
 
     let mut markup = element("h2", "Longest outages");
     markup.push_str(&table(
@@ -306,15 +299,15 @@ fn gaps(verdict: &Verdict) -> String {
         &rows,
     ));
 
-    let rows: Vec<_> = verdict
-        .figures
-        .pauses
-        .iter()
-        .take(10)
-        .map(|(from, to)| {
-            ("", vec!["escrow".to_owned(), time(*from), time(to.saturating_sub(*from))])
-        })
-        .collect();
+    let mut rows = Vec::new();
+    for (from, to) in verdict.figures.pauses.iter().take(10) {
+        let length = to.saturating_sub(*from);
+        rows.push(Row::plain(vec![
+            "escrow".to_owned(),
+            format_duration(*from),
+            format_duration(length),
+        ]));
+    }
     markup.push_str(&table(
         "Over the whole run, whatever was broken",
         &["Operation", "At", "For"],
@@ -323,15 +316,15 @@ fn gaps(verdict: &Verdict) -> String {
     markup
 }
 
-fn outcomes(verdict: &Verdict) -> String {
+fn render_outcomes(verdict: &Verdict) -> String {
     let [ok, refused, unknown] = verdict.figures.outcomes;
     let mut rows = vec![
-        ("", vec!["acknowledged".to_owned(), ok.to_string()]),
-        ("", vec!["unknown".to_owned(), unknown.to_string()]),
-        ("", vec!["refused".to_owned(), refused.to_string()]),
+        Row::plain(vec!["acknowledged".to_owned(), ok.to_string()]),
+        Row::plain(vec!["unknown".to_owned(), unknown.to_string()]),
+        Row::plain(vec!["refused".to_owned(), refused.to_string()]),
     ];
     for (reason, count) in &verdict.figures.refusals {
-        rows.push(("", vec![format!("refused: {reason}"), count.to_string()]));
+        rows.push(Row::plain(vec![format!("refused: {reason}"), count.to_string()]));
     }
 
     let mut markup = element("h2", "Outcomes");
@@ -343,7 +336,7 @@ fn outcomes(verdict: &Verdict) -> String {
     markup
 }
 
-fn not_tested(verdict: &Verdict) -> String {
+fn render_not_tested(verdict: &Verdict) -> String {
     let mut items = Vec::new();
     for (kind, reason) in verdict.begin.iter().flat_map(|begin| &begin.left_out) {
         items.push(format!("{kind}: {reason}"));
@@ -358,8 +351,11 @@ fn not_tested(verdict: &Verdict) -> String {
         }
     }
 
-    let skipped = verdict.figures.counts.iter().filter(|(_, count)| count.installed == 0);
-    items.extend(skipped.map(|(kind, _)| format!("{kind}: never seen to take effect in this run")));
+    for (kind, count) in &verdict.figures.counts {
+        if count.installed == 0 {
+            items.push(format!("{kind}: never seen to take effect in this run"));
+        }
+    }
 
     let mut markup = element("h2", "Not tested");
     if items.is_empty() {
@@ -369,9 +365,9 @@ fn not_tested(verdict: &Verdict) -> String {
     markup
 }
 
-fn repeat(verdict: &Verdict) -> String {
+fn render_reproduction(verdict: &Verdict) -> String {
     let Some(begin) = &verdict.begin else { return String::new() };
     let mut markup = element("h2", "Reproduce this run");
-    markup.push_str(&around("pre", &around("code", &escape(&begin.command))));
+    markup.push_str(&wrap_in("pre", &wrap_in("code", &escape(&begin.command))));
     markup
 }

@@ -15,40 +15,38 @@ impl Run {
             if server.pid().is_some()
                 && let Err(error) = server.stop().await
             {
-                self.world.finding("panic", true, format!("{error:#}: {}", server.last_line()));
+                self.world.record_anomaly("panic", format!("{error:#}: {}", server.last_line()));
             }
 
             let log = server.log();
             let lines = log.lines().count();
-            let panics = scan::panics(&log);
+            let panics = scan::find_panics(&log);
             let host = server.host;
 
             for panic in &panics {
-                self.world.finding("panic", true, format!("host {host}: {panic}"));
+                self.world.record_anomaly("panic", format!("host {host}: {panic}"));
             }
             if panics.is_empty() {
-                self.world.finding(
+                self.world.record_clean_result(
                     "panic",
-                    false,
                     format!("host {host}: none in {lines} lines of its log"),
                 );
             }
         }
     }
 
-    fn search(&self, paths: &[PathBuf], subject: &str) -> anyhow::Result<()> {
-        let search = scan::Search::new(scan::keys(self.recorder.path())?);
+    fn search_paths(&self, paths: &[PathBuf], subject: &str) -> anyhow::Result<()> {
+        let search = scan::Search::new(scan::read_keys(self.recorder.path())?);
         let Some(first) = search.some_key() else { return Ok(()) };
-        let control = scan::control(&search, first, &self.options.out)?;
+        let control = scan::run_positive_control(&search, first, &self.options.out)?;
 
-        let (locations, summary) = scan::search_files(&search, paths)?;
+        let scan::ScanReport { locations, summary } = scan::search_files(&search, paths)?;
         for location in &locations {
-            self.world.finding("plaintext", true, location.clone());
+            self.world.record_anomaly("plaintext", location.clone());
         }
         if locations.is_empty() {
-            self.world.finding(
+            self.world.record_clean_result(
                 "plaintext",
-                false,
                 format!("{subject}: none in {summary}; {control}"),
             );
         }
@@ -61,27 +59,36 @@ impl Run {
         for server in self.world.all() {
             paths.extend(crate::env::files::all_below(&server.data_dir()));
             // A spare host that was never used has no log.
-            paths.extend(Some(server.log_path()).filter(|log| log.exists()));
+            let log = server.log_path();
+            if log.exists() {
+                paths.push(log);
+            }
         }
 
-        self.search(&paths, "data and logs")
+        self.search_paths(&paths, "data and logs")
     }
 
     /// Scans the disk images, which also contain deleted files, if `search` is set. Then removes
     /// them unless they are to be kept.
     pub(super) fn search_images(&self, search: bool) -> anyhow::Result<()> {
-        let disks = self.world.all().filter_map(|server| server.disk.as_ref());
-        let images: Vec<PathBuf> = disks.flat_map(|disk| disk.images()).collect();
+        let images: Vec<PathBuf> = self
+            .world
+            .all()
+            .filter_map(|server| server.disk.as_ref())
+            .flat_map(|disk| disk.images())
+            .collect();
         if images.is_empty() {
             return Ok(());
         }
 
         if search {
-            self.search(&images, "disk images")?;
+            self.search_paths(&images, "disk images")?;
         }
 
-        for image in images.iter().filter(|_| !self.options.keep) {
-            std::fs::remove_file(image).with_context(|| image.display().to_string())?;
+        if !self.options.keep {
+            for image in &images {
+                std::fs::remove_file(image).with_context(|| image.display().to_string())?;
+            }
         }
 
         Ok(())

@@ -16,47 +16,54 @@ use crate::schedule::{Schedule, ScheduledFault};
 use crate::workload::Workload;
 
 /// Time after which injecting or healing a fault counts as hung. The waits within a step have their
-/// own timeouts, which name the cause and should expire first.
+/// own timeouts, whose errors name the cause. This timeout is long so that they expire first.
 const STEP_TIMEOUT: Duration = MAX_PROMOTION_TIME.saturating_add(RECOVERY_TIMEOUT);
 /// How long faults that found no target are retried.
 const SKIPPED_RETRY_WINDOW: Duration = Duration::from_secs(300);
-/// Probability that a server is stopped after a heal. A stop after every heal would make runs much
-/// longer, and leave the checker `leak` no long-lived process.
+/// Probability that a server is stopped after a heal. Stopping one after every heal would make runs
+/// much longer. It would also restart the servers too often for the `leak` checker, which needs
+/// long-lived processes.
 const STOP_AFTER_HEAL_PROBABILITY: f64 = 0.125;
 /// How long the permission to stop a server is awaited after a heal.
 const PERMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Run {
-    pub(super) async fn faults(
+    pub(super) async fn run_faults(
         &self,
         load: &Workload,
         stop: &watch::Receiver<bool>,
     ) -> anyhow::Result<()> {
-        let possible: Vec<_> = self
+        let supported_kinds: Vec<_> = self
             .options
             .kinds
             .iter()
             .copied()
-            .filter(|kind| self.left_out(kind).is_none())
+            .filter(|kind| self.skip_reason(kind).is_none())
             .collect();
         let millis = u64::try_from(self.options.duration.as_millis())?;
-        let count = possible.len();
-        let mut schedule = Schedule::new(possible, self.options.seed, millis);
+        let count = supported_kinds.len();
+        let mut schedule = Schedule::new(supported_kinds, self.options.seed, millis);
         let deadline = Instant::now() + self.options.duration;
 
         // A run is valid only if every fault took effect, so the first round has no deadline.
-        let mut skipped = Vec::new();
+        let mut skipped_faults = Vec::new();
         for next in schedule.by_ref().take(count) {
-            if self.one_fault(next, load, stop).await? {
-                skipped.push(next);
+            let was_skipped = self.run_fault(next, load, stop).await?;
+            if was_skipped {
+                skipped_faults.push(next);
             }
         }
 
-        // A fault that had nothing to corrupt yet, such as a snapshot, may have a target now or
-        // soon.
+        // Retry the skipped faults. A fault is skipped if it has no target yet, for example no
+        // snapshot to corrupt, and the target may exist now or soon.
         let retry_until = Instant::now() + SKIPPED_RETRY_WINDOW;
-        for next in skipped {
-            while self.one_fault(next, load, stop).await? && Instant::now() < retry_until {}
+        for next in skipped_faults {
+            loop {
+                let was_skipped = self.run_fault(next, load, stop).await?;
+                if !was_skipped || Instant::now() >= retry_until {
+                    break;
+                }
+            }
         }
 
         if self.options.once {
@@ -67,16 +74,17 @@ impl Run {
             && !*stop.borrow()
             && let Some(next) = schedule.next()
         {
-            self.one_fault(next, load, stop).await?;
+            self.run_fault(next, load, stop).await?;
         }
 
-        // This waits only if this machine supports none of the selected faults.
+        // Wait for the rest of the fault phase. Time is left only if the schedule is empty, because
+        // this machine supports none of the selected faults.
         pause(deadline.saturating_duration_since(Instant::now()), stop).await;
         Ok(())
     }
 
     /// Runs one fault. Returns true if it was skipped, and fails if the cluster does not recover.
-    async fn one_fault(
+    async fn run_fault(
         &self,
         next: ScheduledFault,
         load: &Workload,
@@ -92,7 +100,8 @@ impl Run {
         // Give the clients the new node ID of a replaced server.
         load.set_endpoints(self.endpoints());
 
-        // A skipped fault is repeated with its seed, and request ids must not repeat.
+        // A skipped fault is retried with the same seed. Mix in the fault number, because request
+        // IDs are drawn from this generator and must not repeat.
         let mut rng = StdRng::seed_from_u64(next.seed.wrapping_add(number));
         let stops_afterwards = rng.random_bool(STOP_AFTER_HEAL_PROBABILITY);
         let [during, after] = ["during", "after"].map(|when| {
@@ -102,7 +111,9 @@ impl Run {
         let rest = Duration::from_millis(next.rest);
         let heal_at = Instant::now() + hold;
 
-        // The first half measures the fault alone, and lets the servers notice it.
+        // For the first half of the hold time only the fault is active, so that its outage is
+        // measured alone and the servers can notice it. Then a server is stopped too, if the status
+        // permits that.
         pause(hold / 2, stop).await;
         if !*stop.borrow() && self.wait_safe_to_stop(Duration::ZERO).await.is_ok() {
             self.stop_one(load, &injection.nodes, &during, &mut rng).await;
@@ -112,7 +123,8 @@ impl Run {
         self.heal(number, next.kind, fault.as_mut(), &injection).await?;
         load.set_endpoints(self.endpoints());
 
-        // The first permission after a heal is the one that is most likely to be premature.
+        // Stop a server as soon as the status permits it. Right after a heal, the status is most
+        // likely to give that permission too early.
         if stops_afterwards
             && !*stop.borrow()
             && self.wait_safe_to_stop(PERMISSION_TIMEOUT).await.is_ok()
@@ -132,15 +144,15 @@ impl Run {
         fault: &mut dyn Fault,
         stop: &watch::Receiver<bool>,
     ) -> Injection {
-        let at = self.recorder.now();
+        let started_at = self.recorder.now();
         let mut rng = StdRng::seed_from_u64(next.seed);
         let mut stop = stop.clone();
         let installing = tokio::time::timeout(STEP_TIMEOUT, fault.install(&self.world, &mut rng));
-        let installed = tokio::select! {
-            installed = installing => installed,
+        let outcome = tokio::select! {
+            outcome = installing => outcome,
             _ = stop.wait_for(|stop| *stop) => Ok(Err(anyhow::anyhow!("interrupted"))),
         };
-        let injection = match installed {
+        let injection = match outcome {
             Ok(Ok(injection)) => injection,
             Ok(Err(error)) => indeterminate(format!("{error:#}")),
             Err(_) => indeterminate(format!("it took longer than {STEP_TIMEOUT:?}")),
@@ -152,8 +164,8 @@ impl Run {
             injection.target,
             injection.effect
         );
-        self.record(
-            at,
+        self.record_fault_step(
+            started_at,
             number,
             next.kind.name,
             &injection,
@@ -172,27 +184,25 @@ impl Run {
         fault: &mut dyn Fault,
         injection: &Injection,
     ) -> anyhow::Result<()> {
-        let at = self.recorder.now();
-        let healed = self.try_heal(fault).await;
-        let effect = match &healed {
+        let started_at = self.recorder.now();
+        let outcome = self.try_heal(fault).await;
+        let effect = match &outcome {
             Ok(seen) => Effect::Installed { seen: seen.clone() },
             Err(error) => Effect::Indeterminate { why: format!("{error:#}") },
         };
-        self.record(at, number, kind.name, injection, FaultStep::Heal, effect);
+        self.record_fault_step(started_at, number, kind.name, injection, FaultStep::Heal, effect);
 
-        // The failed attempt may have left a part of the fault, which would hinder the final pass.
+        let Err(first_error) = outcome else { return Ok(()) };
+
+        // Try to heal once more. The failed attempt may have left a part of the fault in place,
+        // which would hinder the final pass.
         let problem =
             format!("fault {number}, {} of {}, is not healed", kind.name, injection.target);
-        if healed.is_err()
-            && let Err(error) = self.try_heal(fault).await
-        {
-            self.world.finding(
-                "converge",
-                true,
-                format!("{problem} by a second attempt: {error:#}"),
-            );
+        if let Err(error) = self.try_heal(fault).await {
+            self.world
+                .record_anomaly("converge", format!("{problem} by a second attempt: {error:#}"));
         }
-        healed.map(drop).context(problem)
+        Err(first_error.context(problem))
     }
 
     async fn try_heal(&self, fault: &mut dyn Fault) -> anyhow::Result<String> {

@@ -19,8 +19,9 @@ use crate::workload::Workload;
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Probability that a faulty server may be the one to stop, which tests its return. Stopping
-/// another one makes the service depend on the faulty server.
+/// Probability that the server to stop is chosen among all servers, including the faulty one.
+/// Stopping the faulty server tests that it comes back. Stopping another server makes the service
+/// depend on the faulty one.
 const ANY_SERVER_PROBABILITY: f64 = 0.5;
 
 impl Run {
@@ -30,17 +31,17 @@ impl Run {
         let deadline = Instant::now() + limit;
         loop {
             let args = ["--timeout", "3", "cluster", "status", "--safe-to-stop"];
-            match self.world.holdfast(&args).await {
-                Err(_) if Instant::now() < deadline && !self.interrupt.happened() => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
-                answer => return answer.map(drop),
+            let Err(refusal) = self.world.holdfast(&args).await else { return Ok(()) };
+            if Instant::now() >= deadline || self.interrupt.happened() {
+                return Err(refusal);
             }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Stops a server, and records a finding unless the others serve and the server comes back.
-    /// `faulty` are the nodes that the fault has hit, and `when` describes the moment.
+    /// Stops a server and restarts it. Records a finding if the other servers do not serve requests
+    /// meanwhile, or if the server does not come back. `faulty` lists the nodes that the current
+    /// fault has hit, and `when` describes the moment for messages.
     pub(super) async fn stop_one(
         &self,
         load: &Workload,
@@ -48,15 +49,19 @@ impl Run {
         when: &str,
         rng: &mut StdRng,
     ) {
-        let running = || self.world.servers().iter().filter(|server| server.pid().is_some());
-        // While the spare host runs, the faulty server may no longer be a member.
+        let list_running_servers =
+            || self.world.servers().iter().filter(|server| server.pid().is_some());
+        // Do not choose the faulty server while the spare host runs: a membership change may
+        // already have removed the faulty server from the cluster.
         let may_be_faulty =
             rng.random_bool(ANY_SERVER_PROBABILITY) && self.world.spare().pid().is_none();
-        let server =
-            running().filter(|server| may_be_faulty || !faulty.contains(&server.id())).choose(rng);
-        let Some(server) = server.or_else(|| running().choose(rng)) else {
+        let server = list_running_servers()
+            .filter(|server| may_be_faulty || !faulty.contains(&server.id()))
+            .choose(rng)
+            .or_else(|| list_running_servers().choose(rng));
+        let Some(server) = server else {
             let problem = format!("the status permitted a stop {when}, but no server runs");
-            return self.world.finding(SAFE_STOP, true, problem);
+            return self.world.record_anomaly(SAFE_STOP, problem);
         };
 
         let number = self.next_fault_number();
@@ -69,10 +74,10 @@ impl Run {
         tracing::info!("fault {number}: {SAFE_STOP} of {}", injection.target);
 
         server.set_at_risk(true);
-        let at = self.recorder.now();
-        let stopped = server.stop_or_abandon().await;
-        self.record(
-            at,
+        let started_at = self.recorder.now();
+        let stop_result = server.stop_or_abandon().await;
+        self.record_fault_step(
+            started_at,
             number,
             SAFE_STOP,
             &injection,
@@ -80,21 +85,23 @@ impl Run {
             injection.effect.clone(),
         );
 
-        let served = load.escrow_and_disclose(SERVICE_TIMEOUT, rng).await;
+        let service_result = load.escrow_and_disclose(SERVICE_TIMEOUT, rng).await;
 
-        let at = self.recorder.now();
-        let returned = self.bring_back(server).await;
-        let effect = match &returned {
+        let started_at = self.recorder.now();
+        let restart_result = self.bring_back(server).await;
+        let effect = match &restart_result {
             Ok(()) => Effect::Installed { seen: "it is unsealed and has caught up".to_owned() },
             Err(error) => Effect::Indeterminate { why: format!("{error:#}") },
         };
-        self.record(at, number, SAFE_STOP, &injection, FaultStep::Heal, effect);
+        self.record_fault_step(started_at, number, SAFE_STOP, &injection, FaultStep::Heal, effect);
         server.set_at_risk(was_at_risk);
 
-        for error in [stopped, served, returned].into_iter().filter_map(Result::err) {
+        for error in
+            [stop_result, service_result, restart_result].into_iter().filter_map(Result::err)
+        {
             let problem =
                 format!("the status permitted the stop of {}, but {error:#}", injection.target);
-            self.world.finding(SAFE_STOP, true, problem);
+            self.world.record_anomaly(SAFE_STOP, problem);
         }
     }
 
@@ -107,8 +114,8 @@ impl Run {
             // Unlike `administrator_of`, this client waits long enough for a distant server.
             let client =
                 self.world.client_at(&server.addresses.client, ADMINISTRATOR, STATUS_TIMEOUT)?;
-            let status = client.status(false).await;
-            let node_status = status.as_ref().ok().and_then(own_status);
+            let status = client.status().await.ok();
+            let node_status = status.as_ref().and_then(own_status);
             if node_status.is_some_and(|node_status| node_status.unsealed && !node_status.lagging) {
                 return Ok(());
             }

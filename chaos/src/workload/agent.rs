@@ -84,51 +84,62 @@ impl AgentClient {
     /// Repeats the escrow whose outcome is unknown, or sends a new one. Returns whether the outcome
     /// is known.
     pub(super) async fn escrow_once(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
-        let Ok((node, client)) = self.connection.client(&shared.endpoints) else { return false };
-        let escrow = self.pending.take().or_else(|| self.prepare(shared, rng));
+        let Ok(open) = self.connection.client(&shared.endpoints) else { return false };
+        let escrow = self.pending.take().or_else(|| self.prepare_escrow(shared, rng));
         let Some(escrow) = escrow else { return true };
-        self.send(shared, CallRoute { client: self.id, node }, &client, escrow).await
+        self.send_escrow(
+            shared,
+            CallRoute { client: self.id, node: open.node },
+            &open.client,
+            escrow,
+        )
+        .await
     }
 
     /// Sends a report. Returns whether its outcome is known.
     pub(super) async fn report_once(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
-        let Ok((node, client)) = self.connection.client(&shared.endpoints) else { return false };
-        self.report(shared, CallRoute { client: self.id, node }, &client, rng).await
+        let Ok(open) = self.connection.client(&shared.endpoints) else { return false };
+        self.report(shared, CallRoute { client: self.id, node: open.node }, &open.client, rng).await
     }
 
     /// Runs the next operation. Returns whether its outcome is known.
     pub(super) async fn step(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
-        let Ok((node, client)) = self.connection.client(&shared.endpoints) else { return false };
-        let route = CallRoute { client: self.id, node };
+        let Ok(open) = self.connection.client(&shared.endpoints) else { return false };
+        let route = CallRoute { client: self.id, node: open.node };
+        let client = open.client;
 
+        // Usually retry an escrow whose outcome is unknown. Otherwise abandon it without learning
+        // the outcome.
         if let Some(escrow) = self.pending.take()
             && rng.random_bool(0.8)
         {
-            return self.send(shared, route, &client, escrow).await;
+            return self.send_escrow(shared, route, &client, escrow).await;
         }
 
-        let repeated = if rng.random_bool(0.06) { self.earlier.choose(rng).cloned() } else { None };
-        if let Some(escrow) = repeated {
-            return self.send(shared, route, &client, escrow).await;
+        // Occasionally repeat an escrow that was already answered, which tests idempotency.
+        if rng.random_bool(0.06)
+            && let Some(escrow) = self.earlier.choose(rng).cloned()
+        {
+            return self.send_escrow(shared, route, &client, escrow).await;
         }
 
         if rng.random_bool(0.15) {
             return self.report(shared, route, &client, rng).await;
         }
 
-        match self.prepare(shared, rng) {
-            Some(escrow) => self.send(shared, route, &client, escrow).await,
+        match self.prepare_escrow(shared, rng) {
+            Some(escrow) => self.send_escrow(shared, route, &client, escrow).await,
             None => self.report(shared, route, &client, rng).await,
         }
     }
 
     /// Creates a new escrow. Returns `None` if the device is full or the key cannot be encrypted.
-    fn prepare(&self, shared: &Shared, rng: &mut StdRng) -> Option<Escrow> {
+    fn prepare_escrow(&self, shared: &Shared, rng: &mut StdRng) -> Option<Escrow> {
         let volume = shared.registry.choose(self.device, rng)?;
         Escrow::new(&shared.escrow_key, self.device, volume, rng).ok()
     }
 
-    async fn send(
+    async fn send_escrow(
         &mut self,
         shared: &Shared,
         route: CallRoute,
@@ -146,10 +157,10 @@ impl AgentClient {
         if let Outcome::Ok { reply: Reply::Escrow { version, .. } } = &outcome {
             let KnownKey { protector, .. } = escrow.key;
             shared.registry.learn(self.device, escrow.volume, *version, protector);
-            let acknowledged = KnownKey { protector, version: *version };
-            self.newest_key = Some(acknowledged);
+            let acknowledged_key = KnownKey { protector, version: *version };
+            self.newest_key = Some(acknowledged_key);
             if self.shares_keys {
-                shared.registry.acknowledged(acknowledged);
+                shared.registry.record_acknowledged(acknowledged_key);
             }
         }
 
@@ -188,18 +199,20 @@ impl AgentClient {
             digest = answer.digest;
             Ok(Reply::Report)
         };
-        let is_known = is_definite(&shared.caller.call(route, call, answer).await);
+        let outcome = shared.caller.call(route, call, answer).await;
 
-        if digest != 0 && rng.random_bool(CHECK_IN_PROBABILITY) {
-            // The check-in is not awaited and not part of the history, because its batch delay
-            // would slow the workload. It races with this agent's next calls, and the comparison of
-            // the servers' state digests covers its effect.
+        let has_digest = digest != 0;
+        if has_digest && rng.random_bool(CHECK_IN_PROBABILITY) {
+            // The server delays check-ins to batch them, so awaiting this one would slow the
+            // workload. It therefore runs concurrently with this agent's next calls and is not
+            // recorded in the history. Its effect is still checked, because the servers' state
+            // digests are compared.
             let client = client.clone();
             let device = self.device.to_string();
             tokio::spawn(async move { drop(client.check_in(&device, digest).await) });
         }
 
-        is_known
+        is_definite(&outcome)
     }
 }
 
@@ -227,9 +240,10 @@ impl Escrow {
 
         // Sometimes keep the key ID, and sometimes act as an agent that was asleep and knows only
         // an old version.
-        let keeps_key_id = volume.version > 0 && rng.random_bool(0.15);
+        let has_key = volume.version > 0;
+        let keeps_key_id = has_key && rng.random_bool(0.15);
         let protector = if keeps_key_id { volume.protector } else { new_uuid(rng) };
-        let asleep = volume.version > 0 && rng.random_bool(0.05);
+        let asleep = has_key && rng.random_bool(0.05);
         let expected = volume.version.saturating_sub(u32::from(asleep));
 
         let new = NewEscrow {
@@ -246,7 +260,7 @@ impl Escrow {
         let request = new_uuid(rng);
         let mut message = sealed.message().clone();
         message.request_id = request.to_string();
-        let digest = digest(&message)?;
+        let digest = expected_digest(&message)?;
 
         Ok(Self {
             call: Call::Escrow {
@@ -279,7 +293,7 @@ impl Escrow {
 }
 
 /// Returns the digest that the receipt must contain.
-fn digest(message: &v1::EscrowRecoveryKeyRequest) -> Result<[u8; 32], ClientError> {
+fn expected_digest(message: &v1::EscrowRecoveryKeyRequest) -> Result<[u8; 32], ClientError> {
     let sealed = message.sealed_key.as_ref().ok_or_else(|| missing("sealed_key"))?;
     let sealed = Sealed::new(
         "sealed_key",
@@ -292,7 +306,19 @@ fn digest(message: &v1::EscrowRecoveryKeyRequest) -> Result<[u8; 32], ClientErro
 }
 
 pub(super) fn report(request: Uuid, device: Uuid, volumes: &[Uuid]) -> v1::ReportComplianceRequest {
-    let volumes = volumes.iter().map(|volume| v1::VolumeCompliance {
+    v1::ReportComplianceRequest {
+        request_id: request.to_string(),
+        device_id: device.to_string(),
+        host_name: "chaos".to_owned(),
+        operating_system: "Windows 11".to_owned(),
+        volumes: volumes.iter().map(encrypted_volume).collect(),
+        ..v1::ReportComplianceRequest::default()
+    }
+}
+
+/// Describes a volume as encrypted and protected by the TPM.
+fn encrypted_volume(volume: &Uuid) -> v1::VolumeCompliance {
+    v1::VolumeCompliance {
         volume_id: volume.to_string(),
         volume_kind: v1::VolumeKind::OperatingSystem.into(),
         mount_point: "C:".to_owned(),
@@ -301,14 +327,5 @@ pub(super) fn report(request: Uuid, device: Uuid, volumes: &[Uuid]) -> v1::Repor
         cipher: "XTS-AES 256".to_owned(),
         unlock_methods: vec![v1::UnlockMethod::Tpm.into()],
         ..v1::VolumeCompliance::default()
-    });
-
-    v1::ReportComplianceRequest {
-        request_id: request.to_string(),
-        device_id: device.to_string(),
-        host_name: "chaos".to_owned(),
-        operating_system: "Windows 11".to_owned(),
-        volumes: volumes.collect(),
-        ..v1::ReportComplianceRequest::default()
     }
 }

@@ -30,16 +30,18 @@ impl AuditorClient {
     pub(super) async fn step(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
         let [pinned, failover] = &mut self.connections;
         let connection = if rng.random_bool(0.5) { pinned } else { failover };
-        let Ok((node, client)) = connection.client(&shared.endpoints) else { return false };
+        let Ok(open) = connection.client(&shared.endpoints) else { return false };
 
-        let route = CallRoute { client: self.id, node };
-        is_definite(&head(&shared.caller, route, &client).await)
+        let route = CallRoute { client: self.id, node: open.node };
+        let outcome = read_head(&shared.caller, route, &open.client).await;
+        is_definite(&outcome)
     }
 }
 
-pub(super) async fn head(caller: &Caller, route: CallRoute, client: &Client) -> Outcome {
+pub(super) async fn read_head(caller: &Caller, route: CallRoute, client: &Client) -> Outcome {
     let answer = async {
-        let answer = client.audit_head(false).await?;
+        let stale = false;
+        let answer = client.audit_head(stale).await?;
         let head = answer.head.ok_or_else(|| missing("head"))?;
         Ok(Reply::AuditHead {
             sequence: head.sequence,
@@ -58,8 +60,9 @@ pub(super) async fn list(caller: &Caller, route: CallRoute, client: &Client) -> 
     caller.call(route, Call::AuditList, read_audit_log(caller, client)).await
 }
 
-/// Reads the audit log and records each page once, when it is full. A million records from each
-/// server must fill neither the memory nor the history.
+/// Reads the audit log, and writes each page to the history as soon as it is full. Each server may
+/// list a million records, so full pages are not kept in memory, and identical pages are written
+/// only once.
 async fn read_audit_log(caller: &Caller, client: &Client) -> Result<Reply, ClientError> {
     let mut listing = client.audit_records(&AuditFilter::default());
     let mut verifier = ChainVerifier::new();
@@ -69,7 +72,12 @@ async fn read_audit_log(caller: &Caller, client: &Client) -> Result<Reply, Clien
     while let Some(page) = listing.next().await? {
         for record in page {
             verifier.verify_next(&record)?;
-            let binding = record.details.into_iter().find(|detail| detail.name == "binding");
+            let binding = record
+                .details
+                .into_iter()
+                .find(|detail| detail.name == "binding")
+                .map(|detail| detail.value)
+                .unwrap_or_default();
             records.push(Audit {
                 sequence: record.sequence,
                 action: record.action,
@@ -78,13 +86,14 @@ async fn read_audit_log(caller: &Caller, client: &Client) -> Result<Reply, Clien
                 device: record.device_id,
                 protector: record.protector_id,
                 version: record.version,
-                binding: binding.map(|detail| detail.value).unwrap_or_default(),
+                binding,
                 count: record.count,
                 hash: hex::encode(&record.hash),
             });
 
             if records.len() == PAGE_RECORDS {
-                pages.push(caller.page(std::mem::take(&mut records)));
+                let page_name = caller.record_page(std::mem::take(&mut records));
+                pages.push(page_name);
             }
         }
     }

@@ -12,9 +12,9 @@ use crate::check::page_name;
 use crate::history::{Audit, Call, Event, Finding, Invoke, OpId, Outcome, Reply, Return};
 use crate::recorder::Recorder;
 
-/// Refusals that the log's content or the request itself makes final, so that neither this attempt
-/// nor an earlier one can take effect later. Any other error may reflect only one server's state,
-/// and its outcome is unknown.
+/// Refusals that are final, because they follow from the content of the log or from the request
+/// itself. After one of them, neither this attempt nor an earlier one can take effect. Any other
+/// error may reflect only one server's state, so the outcome of the call is unknown.
 const FINAL_REFUSALS: [&str; 15] = [
     "FOREIGN_DEVICE",
     "FOREIGN_VOLUME",
@@ -33,9 +33,10 @@ const FINAL_REFUSALS: [&str; 15] = [
     "USER_REQUIRED",
 ];
 
-/// Refusals that depend on the state of a device, which can change back. Only the clients for the
-/// life cycle and for network unlock get them, and never send a request again, so they are final
-/// unless an earlier attempt of the same call may have been executed.
+/// Refusals that depend on the state of a device. That state can change back, so a repeated request
+/// could succeed. However, only the life-cycle and network-unlock clients get these refusals, and
+/// they never repeat a request. A refusal is therefore final, unless an earlier attempt within the
+/// same call may have been executed.
 const STATE_REFUSALS: [&str; 15] = [
     "ALREADY_LOST",
     "ALREADY_MERGED",
@@ -86,9 +87,10 @@ impl Caller {
     }
 
     /// Records an audit page unless it is already recorded, and returns its name.
-    pub(super) fn page(&self, records: Vec<Audit>) -> String {
+    pub(super) fn record_page(&self, records: Vec<Audit>) -> String {
         let page = page_name(&records);
-        if locked(&self.pages).insert(page.clone()) {
+        let is_new = locked(&self.pages).insert(page.clone());
+        if is_new {
             self.recorder.record(&Event::AuditPage { page: page.clone(), records });
         }
         page
@@ -101,7 +103,8 @@ impl Caller {
         call: Call,
         answer: impl Future<Output = Result<Reply, ClientError>>,
     ) -> Outcome {
-        self.record(route, false, call, answer).await
+        let browser = false;
+        self.run_and_record(route, browser, call, answer).await
     }
 
     /// Makes a call like [`Self::call`], and marks it as a browser's.
@@ -111,10 +114,11 @@ impl Caller {
         call: Call,
         answer: impl Future<Output = Result<Reply, ClientError>>,
     ) -> Outcome {
-        self.record(CallRoute { client, node: None }, true, call, answer).await
+        let browser = true;
+        self.run_and_record(CallRoute { client, node: None }, browser, call, answer).await
     }
 
-    async fn record(
+    async fn run_and_record(
         &self,
         route: CallRoute,
         browser: bool,
@@ -130,22 +134,19 @@ impl Caller {
             Ok(reply) => Outcome::Ok { reply },
             Err(error) => {
                 if let Some(checker) = anomaly_checker(&error) {
-                    let description = format!("call {op}: {}", with_causes(&error));
-                    let at = self.recorder.now();
-                    let checker = checker.to_owned();
                     self.recorder.record(&Event::Finding(Finding {
-                        at,
-                        checker,
+                        at: self.recorder.now(),
+                        checker: checker.to_owned(),
                         bad: true,
-                        what: description,
+                        what: format!("call {op}: {}", with_causes(&error)),
                     }));
                 }
                 outcome_of(&error)
             }
         };
 
-        let done = Return { at: self.recorder.now(), op, outcome: outcome.clone() };
-        self.recorder.record(&Event::Return(done));
+        let completion = Return { at: self.recorder.now(), op, outcome: outcome.clone() };
+        self.recorder.record(&Event::Return(completion));
         outcome
     }
 }
@@ -169,7 +170,8 @@ fn outcome_of(error: &ClientError) -> Outcome {
     }
 }
 
-/// Returns the checker name for an error that no fault can justify.
+/// If the error is an anomaly that no fault can justify, returns the checker name under which it is
+/// recorded as a finding.
 fn anomaly_checker(error: &ClientError) -> Option<&'static str> {
     match error {
         ClientError::Receipt(_) | ClientError::EscrowKey(_) => Some("receipt"),

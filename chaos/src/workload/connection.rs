@@ -67,13 +67,21 @@ pub(super) struct ClientConnection {
 }
 
 /// A client that is reused until the server addresses change.
-#[derive(Debug)]
-struct OpenClient {
+#[derive(Debug, Clone)]
+pub(super) struct OpenClient {
     /// The generation of the addresses that the client uses.
     generation: u64,
     /// The node that the client is pinned to.
-    node: Option<u64>,
-    client: Client,
+    pub(super) node: Option<u64>,
+    pub(super) client: Client,
+}
+
+/// The portals that a client knows.
+pub(super) struct KnownPortals {
+    /// The node that the client is pinned to.
+    pub(super) node: Option<u64>,
+    /// The portals, in the order of their address records.
+    pub(super) portals: Vec<Portal>,
 }
 
 impl ClientConnection {
@@ -86,54 +94,58 @@ impl ClientConnection {
         Self { ca, files, bound, first, open: None }
     }
 
-    /// Returns the node that the client is pinned to, and the client.
-    pub(super) fn client(
-        &mut self,
-        endpoints: &Endpoints,
-    ) -> Result<(Option<u64>, Client), ClientError> {
+    /// Returns the client, and opens it anew if the addresses have changed.
+    pub(super) fn client(&mut self, endpoints: &Endpoints) -> Result<OpenClient, ClientError> {
         let ServerList { generation, servers } = endpoints.get();
         if let Some(open) = &self.open
             && open.generation == generation
         {
-            return Ok((open.node, open.client.clone()));
+            return Ok(open.clone());
         }
 
-        let wrap = |index: usize| index.checked_rem(servers.len()).unwrap_or(0);
-        let node = self.bound.and_then(|index| servers.get(wrap(index))).map(|(node, _)| *node);
-        let mut chosen = servers.clone();
-        chosen.retain(|(id, _)| node.is_none_or(|node| node == *id));
+        let wrap_index = |index: usize| index.checked_rem(servers.len()).unwrap_or(0);
+        let node =
+            self.bound.and_then(|index| servers.get(wrap_index(index))).map(|(node, _)| *node);
+        let mut targets = servers.clone();
+        targets.retain(|(id, _)| node.is_none_or(|node| node == *id));
         if node.is_none() {
-            chosen.rotate_left(wrap(self.first));
+            targets.rotate_left(wrap_index(self.first));
         }
 
         let deadline = if node.is_some() { PINNED_CALL_TIMEOUT } else { FAILOVER_CALL_TIMEOUT };
-        let client = self.connect(&chosen, deadline, ATTEMPT_TIMEOUT)?;
-        self.open = Some(OpenClient { generation, node, client: client.clone() });
-        Ok((node, client))
+        let client = self.connect(&targets, deadline, ATTEMPT_TIMEOUT)?;
+        let open = OpenClient { generation, node, client };
+        self.open = Some(open.clone());
+        Ok(open)
     }
 
-    /// Returns the portals that this client knows, in the order of their address records, and the
-    /// node that the client is bound to.
+    /// Returns the portals that this client knows.
     pub(super) fn portals(
         &self,
         endpoints: &Endpoints,
-        portals: &Portals,
-    ) -> Option<(Option<u64>, Vec<Portal>)> {
+        addresses: &Portals,
+    ) -> Option<KnownPortals> {
         let servers = endpoints.get().servers;
-        let bound = self.bound.and_then(|index| servers.get(index.checked_rem(servers.len())?));
-        let node = bound.map(|(node, _)| *node);
+        let node = self
+            .bound
+            .and_then(|index| servers.get(index.checked_rem(servers.len())?))
+            .map(|(node, _)| *node);
 
-        let known = servers.iter().filter(|(id, _)| node.is_none_or(|node| node == *id));
-        let known = known.map(|(_, address)| {
-            Portal::new(&self.ca, &self.files, portals.get(address)?.clone()).ok()
-        });
-        Some((node, known.collect::<Option<_>>()?))
+        let mut portals = Vec::new();
+        for (id, address) in &servers {
+            if node.is_none_or(|node| node == *id) {
+                let portal_address = addresses.get(address)?.clone();
+                portals.push(Portal::new(&self.ca, &self.files, portal_address).ok()?);
+            }
+        }
+        Some(KnownPortals { node, portals })
     }
 
     /// Returns a client with a long deadline.
     pub(super) fn setup_client(&mut self, endpoints: &Endpoints) -> Result<Client, ClientError> {
         let servers = endpoints.get().servers;
-        // With only one server, an early retry would only add to the load that made it slow.
+        // With only one server, give a single attempt the whole deadline. An earlier retry would go
+        // to the same server and only add to the load that made it slow.
         let attempt = if servers.len() == 1 { SETUP_CALL_TIMEOUT } else { SETUP_ATTEMPT_TIMEOUT };
         self.connect(&servers, SETUP_CALL_TIMEOUT, attempt)
     }
@@ -144,9 +156,12 @@ impl ClientConnection {
         deadline: Duration,
         attempt: Duration,
     ) -> Result<Client, ClientError> {
-        let addresses = servers.iter().map(|(_, address)| address.parse::<Address>());
+        let endpoints = servers
+            .iter()
+            .map(|(_, address)| address.parse::<Address>())
+            .collect::<Result<_, _>>()?;
         Client::open(ClientOptions {
-            endpoints: addresses.collect::<Result<_, _>>()?,
+            endpoints,
             fallbacks: Vec::new(),
             ca: self.ca.clone(),
             identity: Some(self.files.clone()),

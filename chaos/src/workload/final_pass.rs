@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use super::Workload;
-use super::auditor::{head, list};
+use super::auditor::{list, read_head};
 use super::calls::CallRoute;
 use super::connection::{ClientConnection, Endpoints, locked};
 use super::help_desk::{Find, disclose, exact_version_request, find, read_device};
@@ -53,9 +53,16 @@ impl Default for FinalPass {
 #[derive(Debug, Clone, Copy)]
 enum Task {
     Find(Find),
-    Read(Uuid, bool),
+    /// A read of a device, which may be served from a stale state.
+    Read {
+        device: Uuid,
+        stale: bool,
+    },
     /// A disclosure, with the index of the operator who requests it.
-    Disclose(usize, DiscloseRequest),
+    Disclose {
+        operator: usize,
+        request: DiscloseRequest,
+    },
 }
 
 impl Workload {
@@ -75,28 +82,31 @@ impl Workload {
         let recorder = shared.caller.recorder();
         recorder.record(&Event::Phase { at: recorder.now(), name: "final".to_owned() });
 
-        let plans = plans(shared, endpoints.len(), pass);
-        let servers = endpoints.iter().zip(plans);
-        let servers: Vec<_> = servers
+        let plans = plan_tasks(shared, endpoints.len(), pass);
+        let servers: Vec<_> = endpoints
+            .iter()
+            .zip(plans)
             .map(|((node, address), plan)| Arc::new(Server::new(*node, address, plan)))
             .collect();
 
         let mut workers = JoinSet::new();
         for server in &servers {
             for _ in 0..WORKERS {
-                workers.spawn(work(Arc::clone(shared), Arc::clone(server)));
+                workers.spawn(run_worker(Arc::clone(shared), Arc::clone(server)));
             }
         }
 
         let mut outcome = Ok(());
-        while let Some(ended) = workers.join_next().await {
-            outcome = outcome.and(ended.context("a worker of the final pass").flatten());
+        while let Some(join_result) = workers.join_next().await {
+            let worker_result = join_result.context("a worker of the final pass").flatten();
+            outcome = outcome.and(worker_result);
         }
 
         // Read the audit log last, after all responses have arrived, so that it must contain every
         // record.
         for server in &servers {
-            outcome = outcome.and(chain(shared, server).await);
+            let read_result = read_audit_chain(shared, server).await;
+            outcome = outcome.and(read_result);
         }
         outcome
     }
@@ -104,41 +114,42 @@ impl Workload {
 
 /// Returns the tasks for each server. The searches come first, because a server that cannot
 /// disclose keys may still list them.
-fn plans(shared: &Shared, servers: usize, pass: FinalPass) -> Vec<Vec<Task>> {
+fn plan_tasks(shared: &Shared, servers: usize, pass: FinalPass) -> Vec<Vec<Task>> {
     let mut rng = StdRng::seed_from_u64(shared.options.seed ^ 0xf1a1);
     let mut keys = shared.registry.keys();
     keys.shuffle(&mut rng);
 
-    let charges = shared.registry.charges();
-    let left = charges.iter().map(|used| MAX_DISCLOSURES_PER_OPERATOR.saturating_sub(*used));
-    let mut operators: Vec<usize> = left
-        .enumerate()
-        .flat_map(|(operator, left)| {
-            std::iter::repeat_n(operator, usize::try_from(left).unwrap_or(0))
-        })
-        .collect();
+    // Each operator appears once for every disclosure that is left of the quota.
+    let mut operators = Vec::new();
+    for (operator, charges) in shared.registry.charges().into_iter().enumerate() {
+        let remaining = MAX_DISCLOSURES_PER_OPERATOR.saturating_sub(charges);
+        operators.extend(std::iter::repeat_n(operator, usize::try_from(remaining).unwrap_or(0)));
+    }
     operators.shuffle(&mut rng);
 
-    let per_server = operators.len().checked_div(servers).unwrap_or(0);
-    let per_server = per_server.min(pass.disclosures).min(keys.len());
+    let per_server =
+        operators.len().checked_div(servers).unwrap_or(0).min(pass.disclosures).min(keys.len());
 
     let mut plans = Vec::new();
     for server in 0..servers {
         let mut plan = Vec::new();
-        for (device, volume) in shared.registry.volumes() {
-            plan.push(Task::Find(Find::Volume(device, volume)));
+        for volume in shared.registry.volumes() {
+            plan.push(Task::Find(Find::Volume(volume)));
         }
         for agent in &shared.options.agents {
-            plan.push(Task::Read(agent.device, false));
-            plan.push(Task::Read(agent.device, true));
+            plan.push(Task::Read { device: agent.device, stale: false });
+            plan.push(Task::Read { device: agent.device, stale: true });
         }
 
+        // Each server continues where the previous one ended in the shuffled keys, and wraps
+        // around.
         let from = server.saturating_mul(per_server);
         for offset in 0..per_server {
             let key = (from + offset).checked_rem(keys.len()).and_then(|index| keys.get(index));
-            if let (Some(key), Some(operator)) = (key, operators.pop()) {
+            let operator = operators.pop();
+            if let (Some(key), Some(operator)) = (key, operator) {
                 let request = exact_version_request(*key, super::registry::new_uuid(&mut rng));
-                plan.push(Task::Disclose(operator, request));
+                plan.push(Task::Disclose { operator, request });
             }
         }
 
@@ -169,10 +180,16 @@ impl Server {
         }
     }
 
-    fn open(&self, shared: &Shared, files: &IdentityFiles) -> anyhow::Result<Client> {
-        let mut connection =
-            ClientConnection::new(shared.options.ca.clone(), files.clone(), Some(0), 0);
-        Ok(connection.setup_client(&self.endpoints)?)
+    fn open_client(&self, shared: &Shared, files: &IdentityFiles) -> anyhow::Result<Client> {
+        let client = ClientConnection::new(shared.options.ca.clone(), files.clone(), Some(0), 0)
+            .setup_client(&self.endpoints)?;
+        Ok(client)
+    }
+
+    /// Takes the next task that no worker has started.
+    fn take_task(&self) -> Option<&Task> {
+        let index = self.next.fetch_add(1, Ordering::Relaxed);
+        self.plan.get(index)
     }
 
     /// Returns an operator's client.
@@ -184,18 +201,18 @@ impl Server {
 
         let operator_files =
             &shared.options.help_desk.get(operator).context("no such operator")?.files;
-        let client = self.open(shared, operator_files)?;
+        let client = self.open_client(shared, operator_files)?;
         clients.insert(operator, client.clone());
         Ok(client)
     }
 }
 
-async fn work(shared: Arc<Shared>, server: Arc<Server>) -> anyhow::Result<()> {
+async fn run_worker(shared: Arc<Shared>, server: Arc<Server>) -> anyhow::Result<()> {
     let route = CallRoute { client: shared.new_client(), node: Some(server.node) };
-    while let Some(task) = server.plan.get(server.next.fetch_add(1, Ordering::Relaxed)) {
+    while let Some(task) = server.take_task() {
         let operator = match task {
-            Task::Find(_) | Task::Read(..) => 0,
-            Task::Disclose(operator, _) => *operator,
+            Task::Find(_) | Task::Read { .. } => 0,
+            Task::Disclose { operator, .. } => *operator,
         };
         let client = server.client(&shared, operator)?;
         retry_until_definite(&server, || run_task(&shared, route, &client, *task)).await?;
@@ -207,8 +224,8 @@ async fn work(shared: Arc<Shared>, server: Arc<Server>) -> anyhow::Result<()> {
 async fn run_task(shared: &Shared, route: CallRoute, client: &Client, task: Task) -> Outcome {
     match task {
         Task::Find(query) => find(&shared.caller, route, client, Uuid::new_v4(), query).await,
-        Task::Read(device, stale) => read_device(shared, route, client, device, stale).await,
-        Task::Disclose(_, request) => disclose(&shared.caller, route, client, request).await,
+        Task::Read { device, stale } => read_device(shared, route, client, device, stale).await,
+        Task::Disclose { request, .. } => disclose(&shared.caller, route, client, request).await,
     }
 }
 
@@ -229,9 +246,9 @@ async fn retry_until_definite<F: Future<Output = Outcome>>(
     }
 }
 
-async fn chain(shared: &Shared, server: &Server) -> anyhow::Result<()> {
+async fn read_audit_chain(shared: &Shared, server: &Server) -> anyhow::Result<()> {
     let route = CallRoute { client: shared.new_client(), node: Some(server.node) };
-    let client = server.open(shared, &shared.options.auditor.files)?;
-    retry_until_definite(server, || head(&shared.caller, route, &client)).await?;
+    let client = server.open_client(shared, &shared.options.auditor.files)?;
+    retry_until_definite(server, || read_head(&shared.caller, route, &client)).await?;
     retry_until_definite(server, || list(&shared.caller, route, &client)).await
 }

@@ -12,9 +12,9 @@ use uuid::Uuid;
 
 use super::agent::{missing, unreadable};
 use super::calls::{CallRoute, Caller, is_definite};
-use super::connection::ClientConnection;
+use super::connection::{ClientConnection, KnownPortals};
 use super::portal::disclose_with_failover;
-use super::registry::{KnownKey, new_uuid};
+use super::registry::{DeviceVolume, KnownKey, new_uuid};
 use super::request::DiscloseRequest;
 use super::shared::Shared;
 use crate::history::{Call, Outcome, Position, Reply};
@@ -25,39 +25,56 @@ pub(super) const MAX_DISCLOSURES_DURING_FAULTS: u32 = 90;
 /// Number of disclosures allowed immediately at the start.
 const BURST: u32 = 30;
 
+/// The version with which a disclosure requests the newest version of a key.
+const NEWEST_VERSION: u32 = 0;
+
 /// A help-desk client that uses the certificates of several operators.
 pub(super) struct HelpDeskClient {
     id: u64,
-    /// Each operator's index and connection.
-    connections: Vec<(usize, ClientConnection)>,
+    connections: Vec<OperatorConnection>,
     /// Index in `connections` of the operator whose turn it is.
     turn: usize,
-    /// A disclosure that may be repeated, with the turn of the operator who requested it.
-    earlier: Option<(usize, DiscloseRequest)>,
+    /// A disclosure that may be repeated.
+    earlier: Option<EarlierDisclosure>,
     unknown: bool,
+}
+
+/// The connection of one operator.
+struct OperatorConnection {
+    /// The operator's index in the help desk.
+    operator: usize,
+    connection: ClientConnection,
+}
+
+/// A disclosure that was requested before.
+struct EarlierDisclosure {
+    /// The turn of the operator who requested it.
+    turn: usize,
+    disclosure: DiscloseRequest,
 }
 
 impl HelpDeskClient {
     pub(super) fn new(shared: &Shared, id: u64, index: usize, bound: Option<usize>) -> Self {
         let operators = &shared.options.help_desk;
         // Two of every six clients are help-desk clients.
+        // The conversion cannot fail, because a `u32` fits in a `usize`.
         let desks = usize::try_from(shared.options.clients.max(3)).unwrap_or(3).div_ceil(3);
         let desk = index / 3;
 
-        let numbered = operators.iter().enumerate();
-        let mut connections: Vec<_> = numbered
-            .filter(|(position, _)| position % desks == desk % desks)
-            .map(|(position, operator)| {
-                (position, shared.connection(&operator.files, bound, index))
-            })
-            .collect();
-        if connections.is_empty() {
+        // Divide the operators among the help-desk clients, round-robin.
+        let mut positions: Vec<usize> =
+            (0..operators.len()).filter(|position| position % desks == desk % desks).collect();
+        if positions.is_empty() {
             // With fewer operators than desks, the desks share operators.
-            let position = index.checked_rem(operators.len()).unwrap_or(0);
-            let files = operators
-                .get(position)
-                .map(|operator| shared.connection(&operator.files, bound, index));
-            connections.extend(files.map(|connection| (position, connection)));
+            positions.push(index.checked_rem(operators.len()).unwrap_or(0));
+        }
+
+        let mut connections = Vec::new();
+        for position in positions {
+            if let Some(operator) = operators.get(position) {
+                let connection = shared.connection(&operator.files, bound, index);
+                connections.push(OperatorConnection { operator: position, connection });
+            }
         }
 
         Self { id, connections, turn: 0, earlier: None, unknown: false }
@@ -67,7 +84,7 @@ impl HelpDeskClient {
     pub(super) async fn step(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
         let repeat_probability = if self.unknown { 0.8 } else { 0.1 };
         self.unknown = false;
-        if let Some((turn, disclosure)) = self.earlier.take()
+        if let Some(EarlierDisclosure { turn, disclosure }) = self.earlier.take()
             && rng.random_bool(repeat_probability)
         {
             return self.disclose(shared, turn, disclosure, rng.random_range(0..1000)).await;
@@ -75,36 +92,41 @@ impl HelpDeskClient {
 
         let budget = disclosure_budget(shared);
         let turn = self.turn;
-        let Some((operator, connection)) = self.connections.get_mut(turn) else { return false };
-        let operator = *operator;
-        let Ok((node, client)) = connection.client(&shared.endpoints) else { return false };
-        let route = CallRoute { client: self.id, node };
+        let Some(current) = self.connections.get_mut(turn) else { return false };
+        let operator = current.operator;
+        let Ok(open) = current.connection.client(&shared.endpoints) else { return false };
+        let route = CallRoute { client: self.id, node: open.node };
+        let client = open.client;
 
+        // `dice` selects the operation: below 25 a disclosure if the quota allows it, below 70 a
+        // search (at 69 for an unknown key), below 90 a linearizable read, and otherwise a stale
+        // read.
         let dice = rng.random_range(0..100);
         let Some(key) = shared.registry.some_key(rng) else {
             let device = some_device(shared, rng);
-            return is_definite(&read_device(shared, route, &client, device, false).await);
+            let stale = false;
+            let outcome = read_device(shared, route, &client, device, stale).await;
+            return is_definite(&outcome);
         };
 
         if dice < 25 && shared.registry.charge(operator, MAX_DISCLOSURES_DURING_FAULTS, budget) {
+            // The divisor is never zero, because `turn` selected a connection above.
             self.turn = turn.saturating_add(1).checked_rem(self.connections.len()).unwrap_or(0);
-            let version = if rng.random_bool(0.5) { key.version } else { 0 };
+            let version = if rng.random_bool(0.5) { key.version } else { NEWEST_VERSION };
             let disclosure =
                 DiscloseRequest { request: new_uuid(rng), protector: key.protector, version };
             return self.disclose(shared, turn, disclosure, rng.random_range(0..1000)).await;
         }
 
-        let outcome = match dice {
-            ..70 => {
-                let protector = if dice == 69 { new_uuid(rng) } else { key.protector };
-                let whole = rng.random_bool(0.4);
-                let query = if whole { Find::Key(protector) } else { Find::Prefix(protector) };
-                find(&shared.caller, route, &client, new_uuid(rng), query).await
-            }
-            _ => {
-                let device = some_device(shared, rng);
-                read_device(shared, route, &client, device, dice >= 90).await
-            }
+        let outcome = if dice < 70 {
+            let protector = if dice == 69 { new_uuid(rng) } else { key.protector };
+            let uses_whole_id = rng.random_bool(0.4);
+            let query = if uses_whole_id { Find::Key(protector) } else { Find::Prefix(protector) };
+            find(&shared.caller, route, &client, new_uuid(rng), query).await
+        } else {
+            let device = some_device(shared, rng);
+            let stale = dice >= 90;
+            read_device(shared, route, &client, device, stale).await
         };
         is_definite(&outcome)
     }
@@ -117,18 +139,22 @@ impl HelpDeskClient {
         disclosure: DiscloseRequest,
         dice: usize,
     ) -> bool {
-        let Some((_, connection)) = self.connections.get_mut(turn) else { return false };
+        let Some(OperatorConnection { connection, .. }) = self.connections.get_mut(turn) else {
+            return false;
+        };
         let portals = &shared.options.portals;
         let client = self.id;
-        let at_portal = disclosure.version == 0 && dice.is_multiple_of(2);
+        let at_portal = disclosure.version == NEWEST_VERSION && dice.is_multiple_of(2);
         let known_portals =
             if at_portal { connection.portals(&shared.endpoints, portals) } else { None };
 
         let outcome = match known_portals {
-            Some((node, portals)) => {
+            Some(KnownPortals { node, portals }) => {
                 let DiscloseRequest { request, protector, version } = disclosure;
                 let call = Call::Disclose { request, protector, version };
-                if let (Some(_), Some(portal)) = (node, portals.first()) {
+                if node.is_some()
+                    && let Some(portal) = portals.first()
+                {
                     shared
                         .caller
                         .call(CallRoute { client, node }, call, portal.disclose(disclosure))
@@ -139,18 +165,20 @@ impl HelpDeskClient {
                 }
             }
             None => {
-                let Ok((node, api)) = connection.client(&shared.endpoints) else { return false };
-                disclose(&shared.caller, CallRoute { client, node }, &api, disclosure).await
+                let Ok(open) = connection.client(&shared.endpoints) else { return false };
+                let route = CallRoute { client, node: open.node };
+                disclose(&shared.caller, route, &open.client, disclosure).await
             }
         };
 
         self.unknown = !is_definite(&outcome);
-        self.earlier = Some((turn, disclosure));
+        self.earlier = Some(EarlierDisclosure { turn, disclosure });
         !self.unknown
     }
 }
 
-/// Returns the number of disclosures that all operators together may have requested by now.
+/// Returns the number of disclosures that all operators together may have requested by now. The
+/// budget grows linearly, so that the quota lasts for the expected duration of the run.
 fn disclosure_budget(shared: &Shared) -> u32 {
     let operators = u32::try_from(shared.options.help_desk.len()).unwrap_or(u32::MAX);
     let total = f64::from(operators.saturating_mul(MAX_DISCLOSURES_DURING_FAULTS));
@@ -174,25 +202,28 @@ pub(super) enum Find {
     /// A complete key ID.
     Key(Uuid),
     /// All keys of a device's volume.
-    Volume(Uuid, Uuid),
+    Volume(DeviceVolume),
 }
 
 impl Find {
-    /// Returns the query as recorded in the history and as sent.
-    fn query(self) -> (String, Query) {
+    /// Returns the query as it is recorded in the history.
+    fn text(self) -> String {
         match self {
-            Self::Prefix(id) => {
-                let digits = crate::check::prefix(id);
-                (digits.clone(), Query::KeyIdPrefix(digits))
-            }
-            Self::Key(id) => (id.to_string(), Query::KeyId(id.to_string())),
-            Self::Volume(device, volume) => (
-                format!("volume {device} {volume}"),
-                Query::Volume(v1::VolumeRef {
-                    device_id: device.to_string(),
-                    volume_id: volume.to_string(),
-                }),
-            ),
+            Self::Prefix(id) => crate::check::prefix(id),
+            Self::Key(id) => id.to_string(),
+            Self::Volume(DeviceVolume { device, volume }) => format!("volume {device} {volume}"),
+        }
+    }
+
+    /// Returns the query as it is sent.
+    fn query(self) -> Query {
+        match self {
+            Self::Prefix(id) => Query::KeyIdPrefix(crate::check::prefix(id)),
+            Self::Key(id) => Query::KeyId(id.to_string()),
+            Self::Volume(DeviceVolume { device, volume }) => Query::Volume(v1::VolumeRef {
+                device_id: device.to_string(),
+                volume_id: volume.to_string(),
+            }),
         }
     }
 }
@@ -204,21 +235,24 @@ pub(super) async fn find(
     request: Uuid,
     search: Find,
 ) -> Outcome {
-    let (text, query) = search.query();
-    let message = v1::FindKeysRequest { request_id: request.to_string(), query: Some(query) };
+    let message =
+        v1::FindKeysRequest { request_id: request.to_string(), query: Some(search.query()) };
 
     let answer = async {
         let answer = client.exchange(Method::FindKeys, message.encode_to_vec().into()).await?;
         let answer = v1::FindKeysResponse::decode(answer).map_err(unreadable)?;
-        let keys = answer.keys.iter().map(|key| Ok((uuid(&key.protector_id)?, key.version)));
+        let mut keys = Vec::new();
+        for key in &answer.keys {
+            keys.push((parse_uuid(&key.protector_id)?, key.version));
+        }
         Ok(Reply::Find {
-            keys: keys.collect::<Result<_, ClientError>>()?,
+            keys,
             audit: answer.audit.ok_or_else(|| missing("audit"))?.sequence,
-            position: position(answer.position)?,
+            position: require_position(answer.position)?,
         })
     };
 
-    caller.call(route, Call::Find { request, query: text }, answer).await
+    caller.call(route, Call::Find { request, query: search.text() }, answer).await
 }
 
 pub(super) async fn disclose(
@@ -246,7 +280,7 @@ pub(super) async fn disclose(
             key: answer.recovery_key,
             version: answer.key.ok_or_else(|| missing("key"))?.version,
             audit: answer.audit.ok_or_else(|| missing("audit"))?.sequence,
-            position: position(answer.position)?,
+            position: require_position(answer.position)?,
             repeated: answer.repeated,
         })
     };
@@ -264,8 +298,8 @@ pub(super) async fn read_device(
 ) -> Outcome {
     let message = v1::GetDeviceRequest { device_id: device.to_string(), stale };
     let answer = async {
-        let answer = client.exchange(Method::GetDevice, message.encode_to_vec().into()).await;
-        let answer = match answer {
+        let answer = match client.exchange(Method::GetDevice, message.encode_to_vec().into()).await
+        {
             Ok(answer) => v1::GetDeviceResponse::decode(answer).map_err(unreadable)?,
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 return Ok(Reply::Device { volumes: Vec::new(), index: 0, age_ms: 0 });
@@ -273,18 +307,14 @@ pub(super) async fn read_device(
             Err(error) => return Err(error),
         };
 
-        let volumes = answer.device.ok_or_else(|| missing("device"))?.volumes;
-        let volumes = volumes.iter().map(|volume| {
-            let id = uuid(&volume.volume_id)?;
+        let mut volumes = Vec::new();
+        for volume in answer.device.ok_or_else(|| missing("device"))?.volumes {
+            let id = parse_uuid(&volume.volume_id)?;
             let key = &volume.protector_id;
-            let protector = if key.is_empty() { Uuid::nil() } else { uuid(key)? };
-            Ok((id, volume.key_version, protector))
-        });
-        Ok(Reply::Device {
-            volumes: volumes.collect::<Result<_, ClientError>>()?,
-            index: answer.applied_index,
-            age_ms: answer.age_ms,
-        })
+            let protector = if key.is_empty() { Uuid::nil() } else { parse_uuid(key)? };
+            volumes.push((id, volume.key_version, protector));
+        }
+        Ok(Reply::Device { volumes, index: answer.applied_index, age_ms: answer.age_ms })
     };
 
     let call = if stale { Call::ReadDeviceStale { device } } else { Call::ReadDevice { device } };
@@ -299,11 +329,11 @@ pub(super) async fn read_device(
 }
 
 /// Parses a UUID from a response.
-fn uuid(text: &str) -> Result<Uuid, ClientError> {
+fn parse_uuid(text: &str) -> Result<Uuid, ClientError> {
     text.parse().map_err(|_| ClientError::BadResponse(format!("{text:?} is not a UUID")))
 }
 
-fn position(position: Option<v1::LogPosition>) -> Result<Position, ClientError> {
+fn require_position(position: Option<v1::LogPosition>) -> Result<Position, ClientError> {
     let v1::LogPosition { term, index } = position.ok_or_else(|| missing("position"))?;
     Ok(Position { term, index })
 }

@@ -1,7 +1,8 @@
 //! The life-cycle workload: two administrators take two devices through every state, in rounds.
 //!
-//! No other client uses these devices or asks for their keys, so a mark refuses nobody else. Every
-//! step may be refused or given up, and the next round then starts from whatever state is left.
+//! No other client uses these devices or asks for their keys, so marking a device, for example as
+//! lost, causes no refusals for other clients. Every step may be refused or given up, and the next
+//! round then starts from whatever state is left.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,8 @@ use crate::history::{Call, LifeCycleCommand, Reply};
 const STEP_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of attempts for a step with an unknown outcome.
 const MAX_ATTEMPTS: u32 = 3;
-/// Disclosures beyond an operator's share for the faults, which the help desk may have used up.
+/// Number of disclosures that this client may request beyond an operator's limit for the fault
+/// phase, because the help-desk clients may have used up that limit.
 const EXTRA_DISCLOSURES: u32 = 10;
 /// The reason given with every command.
 const REASON: &str = "life-cycle workload";
@@ -49,8 +51,8 @@ fn steps(round: usize, old: Uuid, new: Uuid) -> Vec<Step> {
     use LifeCycleCommand as C;
     use Step::{Approve, Disclose, Escrow, Report, Send};
 
-    // The request for an erasure may read the whole audit log, so it becomes rarer as the log
-    // grows.
+    // A request for an erasure may read the whole audit log, which grows during the run. Erase the
+    // user only in rounds 1, 2, 4, 8 and so on, and just remove the user in the other rounds.
     let leave = if round.is_power_of_two() { C::EraseUser } else { C::RemoveUser(old) };
     [
         &[Escrow(0), Escrow(1), Report][..],
@@ -94,7 +96,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
                 if shared.stopped() {
                     return;
                 }
-                if client.step(&shared, step, round).await {
+                let is_known = client.step(&shared, step, round).await;
+                if is_known {
                     break;
                 }
             }
@@ -113,17 +116,19 @@ impl LifeCycleClient {
             Step::Report => self.agents[0].report_once(shared, &mut self.rng).await,
             Step::Disclose => self.disclose(shared, round).await,
             Step::Send(command) => {
-                let Ok((_, client)) = self.proposer.client(&shared.endpoints) else { return false };
-                send(shared, self.id, &client, command).await
+                let Ok(open) = self.proposer.client(&shared.endpoints) else { return false };
+                send_and_record(shared, self.id, &open.client, command).await
             }
             Step::Approve => {
-                let Ok((_, client)) = self.approver.client(&shared.endpoints) else { return false };
-                let Ok(changes) = client.pending_changes().await else { return false };
+                let Ok(open) = self.approver.client(&shared.endpoints) else { return false };
+                let Ok(changes) = open.client.pending_changes().await else { return false };
 
                 let mut is_known = true;
                 for change in changes.iter().filter(|change| change.needs_approval) {
                     let command = LifeCycleCommand::Approve(change.change_id);
-                    is_known &= send(shared, self.id, &client, command).await;
+                    if !send_and_record(shared, self.id, &open.client, command).await {
+                        is_known = false;
+                    }
                 }
                 is_known
             }
@@ -140,22 +145,29 @@ impl LifeCycleClient {
         };
 
         let limit = MAX_DISCLOSURES_DURING_FAULTS + EXTRA_DISCLOSURES;
-        if !shared.registry.charge(index, limit, u32::MAX) {
+        let is_charged = shared.registry.charge(index, limit, u32::MAX);
+        if !is_charged {
             return true;
         }
 
         let mut connection = shared.connection(&operator.files, None, round);
-        let Ok((node, client)) = connection.client(&shared.endpoints) else { return false };
+        let Ok(open) = connection.client(&shared.endpoints) else { return false };
         let request = exact_version_request(key, new_uuid(&mut self.rng));
-        let route = CallRoute { client: self.id, node };
-        is_definite(&disclose(&shared.caller, route, &client, request).await)
+        let route = CallRoute { client: self.id, node: open.node };
+        let outcome = disclose(&shared.caller, route, &open.client, request).await;
+        is_definite(&outcome)
     }
 }
 
 /// Sends a command and records it. Returns whether its outcome is known.
-async fn send(shared: &Shared, id: u64, client: &Client, command: LifeCycleCommand) -> bool {
+async fn send_and_record(
+    shared: &Shared,
+    id: u64,
+    client: &Client,
+    command: LifeCycleCommand,
+) -> bool {
     let answer = async {
-        match exchange(client, command).await {
+        match send_command(client, command).await {
             Ok(()) => Ok(Reply::LifeCycle { pending: false }),
             Err(error) if error.is_pending() => Ok(Reply::LifeCycle { pending: true }),
             Err(error) => Err(error),
@@ -163,10 +175,11 @@ async fn send(shared: &Shared, id: u64, client: &Client, command: LifeCycleComma
     };
 
     let route = CallRoute { client: id, node: None };
-    is_definite(&shared.caller.call(route, Call::LifeCycle { command }, answer).await)
+    let outcome = shared.caller.call(route, Call::LifeCycle { command }, answer).await;
+    is_definite(&outcome)
 }
 
-async fn exchange(client: &Client, command: LifeCycleCommand) -> Result<(), ClientError> {
+async fn send_command(client: &Client, command: LifeCycleCommand) -> Result<(), ClientError> {
     use LifeCycleCommand as C;
 
     let id = DeviceId::new;
@@ -179,11 +192,20 @@ async fn exchange(client: &Client, command: LifeCycleCommand) -> Result<(), Clie
         C::LiftHold(device) => client.lift_hold(id(device), REASON).await,
         C::Merge { old, new } => client.merge_device(id(old), id(new)).await,
         C::Unmerge(device) => client.unmerge_device(id(device)).await,
-        C::AssignUser(device) => client.assign_user(id(device), &user, None).await.map(drop),
-        C::RemoveUser(device) => client.remove_user(id(device), &user).await.map(drop),
+        C::AssignUser(device) => {
+            client.assign_user(id(device), &user, None).await?;
+            Ok(())
+        }
+        C::RemoveUser(device) => {
+            client.remove_user(id(device), &user).await?;
+            Ok(())
+        }
         C::EraseUser => client.erase_user(&user, &[], REASON).await,
         C::Delete(device) => client.delete_device(id(device), REASON).await,
         C::CancelDeletion(device) => client.cancel_deletion(id(device)).await,
-        C::Approve(change) => client.approve_change(change).await.map(drop),
+        C::Approve(change) => {
+            client.approve_change(change).await?;
+            Ok(())
+        }
     }
 }

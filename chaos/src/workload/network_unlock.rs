@@ -1,8 +1,10 @@
-//! The network-unlock workload: three devices of their own create bindings, and two of the devices
-//! have theirs revoked in turns. The third binding outlasts the coalescing of audit records.
+//! The network-unlock workload. Three devices, which no other client uses, create bindings. The
+//! bindings of two devices are revoked in turns. The third device's binding is never revoked, so
+//! that it is requested for longer than the period over which the servers coalesce audit records.
 //!
-//! A binding is answered when it is created, and revoked in a later turn. A server that is cut off
-//! in between therefore has a recent audit record, and only its read barrier prevents an answer.
+//! Every server is asked to answer a binding when it is created, and the binding is revoked in a
+//! later turn. A server that is cut off in between therefore already has a recent audit record for
+//! the binding, and only its read barrier prevents it from answering.
 
 mod requests;
 
@@ -54,7 +56,7 @@ struct Machine {
     blinding: ExchangeKey,
     /// The public point of `blinding`, which every request posts.
     point: Point,
-    /// The binding that no command has tried to revoke.
+    /// The current binding; `None` once a command has tried to revoke it.
     binding: Option<Binding>,
 }
 
@@ -86,9 +88,10 @@ pub(super) async fn set_up(
         admin.add_to_group(DeviceId::new(agent.device), &group).await?;
     }
 
+    let dry_run = false;
     let scope = [(NetworkUnlockScope::GROUPS, GROUP), (NetworkUnlockScope::NETWORKS, "0.0.0.0/0")];
     admin
-        .set_settings(&scope.map(|(key, value)| (key.to_owned(), value.to_owned())), false)
+        .set_settings(&scope.map(|(key, value)| (key.to_owned(), value.to_owned())), dry_run)
         .await?;
 
     let agent = steady.connection.setup_client(endpoints)?;
@@ -174,14 +177,15 @@ pub(super) async fn run(shared: Arc<Shared>, mut machines: Machines) {
     };
 
     let turns = async {
-        for by in TURNS.into_iter().cycle() {
+        for revocation in TURNS.into_iter().cycle() {
             if shared.stopped() {
                 break;
             }
-            client.take_turn(&mut machines, by).await;
+            client.take_turn(&mut machines, revocation).await;
         }
 
-        // The faults are healed by now, so even the shortest run has an answer and a revocation.
+        // Take one more turn now that the faults are healed, so that even the shortest run has an
+        // answer and a revocation.
         client.take_turn(&mut machines, Revocation::OneBinding).await;
     };
 
@@ -190,7 +194,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut machines: Machines) {
 }
 
 /// The client that plays the agents and an administrator. A step that fails is recorded and not
-/// repeated, and a later revocation removes any binding that it has left.
+/// repeated. If the step leaves a binding behind, a later revocation removes that binding.
 struct UnlockClient<'a> {
     shared: &'a Shared,
     requester: &'a Requester,
@@ -200,8 +204,8 @@ struct UnlockClient<'a> {
 
 impl UnlockClient<'_> {
     /// Creates the missing bindings, waits, and then revokes one binding.
-    async fn take_turn(&mut self, machines: &mut Machines, by: Revocation) {
-        if by == Revocation::OneBinding {
+    async fn take_turn(&mut self, machines: &mut Machines, revocation: Revocation) {
+        if revocation == Revocation::OneBinding {
             self.refresh_servers(&mut machines.steady).await;
         }
 
@@ -216,16 +220,18 @@ impl UnlockClient<'_> {
         }
 
         tokio::time::sleep(TURN_INTERVAL).await;
-        let is_lost = by == Revocation::MarkLost;
-        self.revoke(if is_lost { &mut machines.lost } else { &mut machines.rebound }, by).await;
+        let is_lost = revocation == Revocation::MarkLost;
+        let machine = if is_lost { &mut machines.lost } else { &mut machines.rebound };
+        self.revoke(machine, revocation).await;
     }
 
     async fn refresh_servers(&self, machine: &mut Machine) {
         let request = Uuid::new_v4();
         let device = machine.device;
         let answer = async {
-            let (_, agent) = machine.connection.client(&self.shared.endpoints)?;
-            self.requester.add_servers(machine.send_report(&agent, request).await?);
+            let agent = machine.connection.client(&self.shared.endpoints)?.client;
+            let servers = machine.send_report(&agent, request).await?;
+            self.requester.add_servers(servers);
             Ok(Reply::Report)
         };
         self.shared.caller.call(self.route, Call::Report { request, device }, answer).await;
@@ -234,7 +240,7 @@ impl UnlockClient<'_> {
     async fn bind(&self, machine: &mut Machine) {
         let operation = UnlockOperation::Bind(machine.device);
         let answer = async {
-            let (_, agent) = machine.connection.client(&self.shared.endpoints)?;
+            let agent = machine.connection.client(&self.shared.endpoints)?.client;
             let device = DeviceId::new(machine.device);
             let point = machine.point;
             let public_key = agent.create_binding(device, machine.volume).await?;
@@ -251,7 +257,7 @@ impl UnlockClient<'_> {
     /// Proposes to remove the lost mark. The life-cycle client approves all pending changes.
     async fn mark_found(&mut self, device: Uuid) {
         let answer = async {
-            let (_, admin) = self.administrator.client(&self.shared.endpoints)?;
+            let admin = self.administrator.client(&self.shared.endpoints)?.client;
             match admin.mark_device_found(DeviceId::new(device), REASON).await {
                 Err(error) if !error.is_pending() => Err(error),
                 _ => Ok(Reply::UnlockCommand),
@@ -261,12 +267,13 @@ impl UnlockClient<'_> {
         self.shared.caller.call(self.route, Call::Unlock { operation }, answer).await;
     }
 
-    async fn revoke(&mut self, machine: &mut Machine, by: Revocation) {
+    async fn revoke(&mut self, machine: &mut Machine, revocation: Revocation) {
         let Some(old) = machine.binding.take() else { return };
         let ExchangeRequest { device, binding, .. } = old.request;
 
-        // The command of a replacement names the new binding, and is sent by the agent.
-        let (named, connection) = if by == Revocation::Replacement {
+        // To replace a binding, the agent creates a new binding and reports it as ready. All other
+        // revocations are commands of the administrator.
+        let (named_binding, connection) = if revocation == Revocation::Replacement {
             self.bind(machine).await;
             let Some(new) = machine.binding else { return };
             (new.request.binding, &mut machine.connection)
@@ -275,21 +282,25 @@ impl UnlockClient<'_> {
         };
 
         let answer = async {
-            let (_, client) = connection.client(&self.shared.endpoints)?;
-            let revoked = match by {
+            let client = connection.client(&self.shared.endpoints)?.client;
+            match revocation {
                 Revocation::OneBinding => {
-                    client.revoke_binding(device, Some(named)).await.map(drop)
+                    client.revoke_binding(device, Some(named_binding)).await?;
                 }
-                Revocation::AllBindings => client.revoke_binding(device, None).await.map(drop),
-                Revocation::MarkLost => client.mark_device_lost(device, REASON).await,
+                Revocation::AllBindings => {
+                    client.revoke_binding(device, None).await?;
+                }
+                Revocation::MarkLost => {
+                    client.mark_device_lost(device, REASON).await?;
+                }
                 Revocation::Replacement => {
-                    client.report_binding(device, named, BindingStatus::Ready, "").await.map(drop)
+                    client.report_binding(device, named_binding, BindingStatus::Ready, "").await?;
                 }
-            };
-            revoked.map(|()| Reply::UnlockCommand)
+            }
+            Ok(Reply::UnlockCommand)
         };
 
-        let operation = UnlockOperation::Revoke { binding: binding.to_string(), by };
+        let operation = UnlockOperation::Revoke { binding: binding.to_string(), by: revocation };
         self.shared.caller.call(self.route, Call::Unlock { operation }, answer).await;
         self.requester.add_revoked(old);
     }

@@ -84,13 +84,16 @@ impl Portal {
         let request = Request::post("/").header(CONTENT_TYPE, JSON);
         let body = Bytes::from(payload.to_string());
 
-        let answer = self.fetcher.send(&url, request, body, MAX_RESPONSE_BYTES).await;
-        let response = answer.map_err(|error| self.unreachable(&error))?;
+        let response = self
+            .fetcher
+            .send(&url, request, body, MAX_RESPONSE_BYTES)
+            .await
+            .map_err(|error| self.unreachable(&error))?;
         let status = response.status();
         let answer = response.into_body();
 
         if !status.is_success() {
-            let Problem { reason, detail: message } = read(&answer)?;
+            let Problem { reason, detail: message } = parse_json(&answer)?;
             let kind = match status {
                 StatusCode::SERVICE_UNAVAILABLE => ErrorKind::Unavailable,
                 _ => ErrorKind::Conflict,
@@ -107,7 +110,8 @@ impl Portal {
             }));
         }
 
-        let Disclosed { recovery_key, key, audit_sequence, position, repeated } = read(&answer)?;
+        let Disclosed { recovery_key, key, audit_sequence, position, repeated } =
+            parse_json(&answer)?;
         Ok(Reply::Disclose {
             key: recovery_key,
             version: key.version,
@@ -121,10 +125,8 @@ impl Portal {
     async fn request_failover(&self) -> Result<(), FetchError> {
         let url = format!("https://{}/failover", self.address);
         let request = Request::post("/").header(CONTENT_TYPE, JSON);
-        self.fetcher
-            .send(&url, request, Bytes::from_static(b"{}"), MAX_RESPONSE_BYTES)
-            .await
-            .map(drop)
+        self.fetcher.send(&url, request, Bytes::from_static(b"{}"), MAX_RESPONSE_BYTES).await?;
+        Ok(())
     }
 
     fn unreachable(&self, error: &FetchError) -> ClientError {
@@ -138,15 +140,16 @@ impl Portal {
     }
 }
 
-/// Discloses a key as a browser does: at the first address that accepts a connection, also after a
-/// 503. A server that does not answer at all is skipped, as a proxy would skip it.
+/// Discloses a key as a browser does: through the first address that accepts a connection. After a
+/// 503 it asks that server to fail over, and starts again at the first address. A server that does
+/// not answer at all is skipped, as a proxy would skip it.
 pub(super) async fn disclose_with_failover(
     portals: &[Portal],
     disclosure: DiscloseRequest,
 ) -> Result<Reply, ClientError> {
     let mut attempts = 0;
     let mut last_error = String::new();
-    let trying = async {
+    let retry_loop = async {
         loop {
             for portal in portals {
                 attempts += 1;
@@ -171,7 +174,7 @@ pub(super) async fn disclose_with_failover(
         }
     };
 
-    let answer = tokio::time::timeout(FAILOVER_CALL_TIMEOUT, trying).await;
+    let answer = tokio::time::timeout(FAILOVER_CALL_TIMEOUT, retry_loop).await;
     answer.unwrap_or(Err(ClientError::Unreachable {
         waited: FAILOVER_CALL_TIMEOUT,
         attempts,
@@ -181,6 +184,6 @@ pub(super) async fn disclose_with_failover(
     }))
 }
 
-fn read<'a, T: Deserialize<'a>>(answer: &'a [u8]) -> Result<T, ClientError> {
+fn parse_json<'a, T: Deserialize<'a>>(answer: &'a [u8]) -> Result<T, ClientError> {
     serde_json::from_slice(answer).map_err(|error| ClientError::BadResponse(error.to_string()))
 }

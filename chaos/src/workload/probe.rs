@@ -1,4 +1,5 @@
-//! An escrow and a disclosure on demand. The other clients may have used up their disclosures.
+//! Performs an escrow and a disclosure on demand, to show that the cluster serves both. The regular
+//! clients cannot be relied on for this, because they may have used up their disclosure quotas.
 
 use std::time::{Duration, Instant};
 
@@ -40,13 +41,20 @@ impl Workload {
             tokio::time::sleep(RETRY_DELAY).await;
         };
 
-        let operators = shared.options.help_desk.iter().enumerate().zip(shared.registry.charges());
-        let ((index, operator), _) =
-            operators.min_by_key(|(_, charges)| *charges).context("there is no help desk")?;
+        // Use the operator with the fewest disclosures, and charge the disclosure regardless of the
+        // limits.
+        let ((index, operator), _) = shared
+            .options
+            .help_desk
+            .iter()
+            .enumerate()
+            .zip(shared.registry.charges())
+            .min_by_key(|(_, charges)| *charges)
+            .context("there is no help desk")?;
         shared.registry.charge(index, u32::MAX, u32::MAX);
 
-        let (node, client) =
-            shared.connection(&operator.files, None, 0).client(&shared.endpoints)?;
+        let open = shared.connection(&operator.files, None, 0).client(&shared.endpoints)?;
+        let route = CallRoute { client: id, node: open.node };
         let request = DiscloseRequest {
             request: new_uuid(rng),
             protector: key.protector,
@@ -54,7 +62,7 @@ impl Workload {
         };
 
         loop {
-            match disclose(&shared.caller, CallRoute { client: id, node }, &client, request).await {
+            match disclose(&shared.caller, route, &open.client, request).await {
                 Outcome::Ok { .. } => return Ok(()),
                 Outcome::Refused { message, .. } | Outcome::Unknown { message, .. } => {
                     ensure!(Instant::now() < deadline, "no disclosure within {limit:?}: {message}");

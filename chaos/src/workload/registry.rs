@@ -16,8 +16,8 @@ use super::connection::locked;
 /// Number of escrows to a volume after which a new volume is started. Short histories are faster to
 /// check.
 const ESCROWS_PER_VOLUME: u32 = 40;
-/// Hard limit of escrows to a volume. A search lists at most 200 keys, and truncated keys could not
-/// be checked.
+/// Hard limit of escrows to a volume. A search lists at most 200 keys, so the keys beyond that
+/// number could not be checked.
 const MAX_ESCROWS_PER_VOLUME: u32 = 180;
 /// Maximum number of volumes per device.
 const MAX_VOLUMES: usize = 64;
@@ -45,6 +45,13 @@ pub(super) struct KnownKey {
     pub(super) version: u32,
 }
 
+/// The IDs of a volume and of its device.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DeviceVolume {
+    pub(super) device: Uuid,
+    pub(super) volume: Uuid,
+}
+
 #[derive(Debug, Default)]
 struct RegistryState {
     devices: BTreeMap<Uuid, Vec<KnownVolume>>,
@@ -59,24 +66,26 @@ struct RegistryState {
 /// The knowledge shared by all clients.
 #[derive(Debug)]
 pub(super) struct Registry {
-    known: Mutex<RegistryState>,
+    state: Mutex<RegistryState>,
 }
 
 impl Registry {
     pub(super) fn new(devices: impl Iterator<Item = Uuid>, operators: usize) -> Self {
-        let known = RegistryState {
+        let state = RegistryState {
             devices: devices.map(|device| (device, Vec::new())).collect(),
             charges: vec![0; operators],
             ..RegistryState::default()
         };
-        Self { known: Mutex::new(known) }
+        Self { state: Mutex::new(state) }
     }
 
     /// Chooses an active or new volume to escrow to. Returns `None` if the device is full.
     pub(super) fn choose(&self, device: Uuid, rng: &mut impl Rng) -> Option<KnownVolume> {
-        let mut known = locked(&self.known);
-        let volumes = known.devices.get_mut(&device)?;
+        let mut state = locked(&self.state);
+        let volumes = state.devices.get_mut(&device)?;
 
+        // A device that has the maximum number of volumes cannot start a new one, so its volumes
+        // are used up to the hard limit.
         let is_full = volumes.len() >= MAX_VOLUMES;
         let limit = if is_full { MAX_ESCROWS_PER_VOLUME } else { ESCROWS_PER_VOLUME };
         let usable: Vec<usize> = (0..volumes.len())
@@ -98,11 +107,11 @@ impl Registry {
 
     /// Records a version that was acknowledged or read.
     pub(super) fn learn(&self, device: Uuid, volume: Uuid, version: u32, protector: Uuid) {
-        let mut known = locked(&self.known);
-        let volumes = known.devices.get_mut(&device);
-        let volume =
-            volumes.and_then(|volumes| volumes.iter_mut().find(|known| known.id == volume));
-        if let Some(volume) = volume.filter(|known| known.version < version) {
+        let mut state = locked(&self.state);
+        if let Some(volumes) = state.devices.get_mut(&device)
+            && let Some(volume) = volumes.iter_mut().find(|candidate| candidate.id == volume)
+            && volume.version < version
+        {
             volume.version = version;
             volume.protector = protector;
         }
@@ -110,7 +119,7 @@ impl Registry {
 
     /// Records a key that was sent and may have been escrowed.
     pub(super) fn record_sent(&self, key: KnownKey) {
-        let unconfirmed = &mut locked(&self.known).unconfirmed;
+        let unconfirmed = &mut locked(&self.state).unconfirmed;
         if unconfirmed.len() >= RECENT_KEYS {
             unconfirmed.remove(0);
         }
@@ -118,53 +127,56 @@ impl Registry {
     }
 
     /// Records an acknowledged key.
-    pub(super) fn acknowledged(&self, key: KnownKey) {
-        locked(&self.known).keys.push(key);
+    pub(super) fn record_acknowledged(&self, key: KnownKey) {
+        locked(&self.state).keys.push(key);
     }
 
     /// Chooses a key for the help desk: usually a recent one, sometimes an old one, and sometimes
     /// an unconfirmed one.
     pub(super) fn some_key(&self, rng: &mut impl Rng) -> Option<KnownKey> {
-        let known = locked(&self.known);
+        let state = locked(&self.state);
         let dice = rng.random_range(0..10);
-        if dice == 0 && !known.unconfirmed.is_empty() {
-            return known.unconfirmed.choose(rng).copied();
+        if dice == 0 && !state.unconfirmed.is_empty() {
+            return state.unconfirmed.choose(rng).copied();
         }
 
-        let from = if dice < 8 { known.keys.len().saturating_sub(RECENT_KEYS) } else { 0 };
-        known.keys.get(from..)?.choose(rng).copied()
+        let from = if dice < 8 { state.keys.len().saturating_sub(RECENT_KEYS) } else { 0 };
+        state.keys.get(from..)?.choose(rng).copied()
     }
 
     /// Returns all acknowledged keys.
     pub(super) fn keys(&self) -> Vec<KnownKey> {
-        let mut keys = locked(&self.known).keys.clone();
+        let mut keys = locked(&self.state).keys.clone();
         keys.sort_unstable_by_key(|key| (key.protector, key.version));
         keys.dedup();
         keys
     }
 
-    /// Returns the device and volume IDs of all volumes that an escrow was sent to.
-    pub(super) fn volumes(&self) -> Vec<(Uuid, Uuid)> {
-        let known = locked(&self.known);
-        let volumes = known.devices.iter();
-        volumes
-            .flat_map(|(device, volumes)| volumes.iter().map(|volume| (*device, volume.id)))
-            .collect()
+    /// Returns all volumes that an escrow was sent to.
+    pub(super) fn volumes(&self) -> Vec<DeviceVolume> {
+        let state = locked(&self.state);
+        let mut all_volumes = Vec::new();
+        for (device, volumes) in &state.devices {
+            for volume in volumes {
+                all_volumes.push(DeviceVolume { device: *device, volume: volume.id });
+            }
+        }
+        all_volumes
     }
 
-    /// Returns up to `most` of a device's newest volumes.
+    /// Returns up to `limit` of a device's newest volumes.
     pub(super) fn some_volumes(&self, device: Uuid, limit: usize) -> Vec<Uuid> {
-        let known = locked(&self.known);
-        let volumes = known.devices.get(&device).map(Vec::as_slice).unwrap_or_default();
+        let state = locked(&self.state);
+        let volumes = state.devices.get(&device).map(Vec::as_slice).unwrap_or_default();
         volumes.iter().rev().take(limit).map(|volume| volume.id).collect()
     }
 
     /// Charges an operator for a disclosure if the operator stays within `operator_limit` and the
     /// total within `total_limit`. Returns whether it was charged.
     pub(super) fn charge(&self, operator: usize, operator_limit: u32, total_limit: u32) -> bool {
-        let mut known = locked(&self.known);
-        let sum: u32 = known.charges.iter().sum();
-        match known.charges.get_mut(operator) {
+        let mut state = locked(&self.state);
+        let sum: u32 = state.charges.iter().sum();
+        match state.charges.get_mut(operator) {
             Some(charges) if *charges < operator_limit && sum < total_limit => {
                 *charges = charges.saturating_add(1);
                 true
@@ -175,7 +187,7 @@ impl Registry {
 
     /// Returns the number of disclosures charged to each operator.
     pub(super) fn charges(&self) -> Vec<u32> {
-        locked(&self.known).charges.clone()
+        locked(&self.state).charges.clone()
     }
 }
 

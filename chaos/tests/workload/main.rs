@@ -89,7 +89,7 @@ fn options(cluster: &LocalCluster, recorder: &Arc<Recorder>) -> WorkloadOptions 
 /// Records the status of each server.
 async fn sample(cluster: &LocalCluster, recorder: &Recorder) {
     let admin = cluster.administrator().unwrap();
-    let Ok(answer) = admin.status(true).await else { return };
+    let Ok(answer) = admin.status_of_all_members().await else { return };
     for member in answer.members {
         let node = member.node.as_ref().unwrap().node_id;
         let status = member.reachable.then(|| NodeStatus {
@@ -172,7 +172,7 @@ async fn run(dir: &Path) {
 async fn level(cluster: &LocalCluster, recorder: &Recorder) {
     let admin = cluster.administrator().unwrap();
     wait_for("all servers are level", WAIT_TIMEOUT, || async {
-        let answer = admin.status(true).await.map_err(|error| error.to_string())?;
+        let answer = admin.status_of_all_members().await.map_err(|error| error.to_string())?;
         let first = answer.members.first().map_or(0, |member| member.applied_index);
         let level =
             answer.members.iter().all(|member| member.reachable && member.applied_index == first);

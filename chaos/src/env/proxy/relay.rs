@@ -18,7 +18,7 @@ const MAX_CHUNKS_IN_FLIGHT: usize = 64;
 /// Time allowed for the proxy port to close after its backend has stopped listening.
 const PORT_CLOSE_DELAY: Duration = Duration::from_millis(5);
 
-fn rule(rules: &Rules, ends: Ends) -> Rule {
+fn rule_for(rules: &Rules, ends: Ends) -> Rule {
     rules.get(&ends).copied().unwrap_or_default()
 }
 
@@ -34,8 +34,9 @@ impl Backend<'_> {
         TcpStream::connect(self.target).await.ok()
     }
 
-    /// Closes the proxy port if the server process has exited. This happens before the connection
-    /// ends, as it would with the server's own port.
+    /// Closes the proxy port if the server process has exited. Callers do this before they end the
+    /// connection, so that an immediate reconnect is refused, as it would be on the server's own
+    /// port.
     async fn close_port_if_down(self) {
         if self.connect().await.is_none() {
             self.gone.send_modify(|count| *count = count.saturating_add(1));
@@ -58,11 +59,11 @@ pub(super) async fn relay(
     ends: Ends,
 ) {
     let mut rules = shared.rules.subscribe();
-    if rule(&rules.borrow_and_update(), ends).no_new {
-        shared.touch();
+    if rule_for(&rules.borrow_and_update(), ends).no_new {
+        shared.count_affected();
         // Behave as if all packets were dropped until the link heals; the caller will have timed
         // out by then.
-        drop(rules.wait_for(|rules| !rule(rules, ends).no_new).await);
+        drop(rules.wait_for(|rules| !rule_for(rules, ends).no_new).await);
         return abort(stream);
     }
 
@@ -76,16 +77,16 @@ pub(super) async fn relay(
     let reset = {
         let (from_caller, to_caller) = stream.split();
         let (from_server, to_server) = server.split();
-        let there = pump(shared, from_caller, to_server, ends, None);
-        let back = pump(shared, from_server, to_caller, ends.reversed(), Some(backend));
+        let upstream = pump(shared, from_caller, to_server, ends, None);
+        let downstream = pump(shared, from_server, to_caller, ends.reversed(), Some(backend));
         tokio::select! {
-            _ = async { tokio::join!(there, back) } => false,
-            reset = rules.wait_for(|rules| rule(rules, ends).reset) => reset.is_ok(),
+            _ = async { tokio::join!(upstream, downstream) } => false,
+            reset = rules.wait_for(|rules| rule_for(rules, ends).reset) => reset.is_ok(),
         }
     };
 
     if reset {
-        shared.touch();
+        shared.count_affected();
         abort(stream);
         abort(server);
     }
@@ -104,9 +105,11 @@ async fn pump(
     let read = async move {
         let mut buffer = vec![0; CHUNK_BYTES];
         while let Ok(length) = from.read(&mut buffer).await {
+            // The slice is never too short, because a read returns at most the buffer's length.
             let chunk = buffer.get(..length).unwrap_or_default().to_vec();
-            let last = chunk.is_empty();
-            if queue.send((Instant::now(), chunk)).await.is_err() || last {
+            let is_last = chunk.is_empty();
+            let is_queued = queue.send((Instant::now(), chunk)).await.is_ok();
+            if !is_queued || is_last {
                 break;
             }
         }
@@ -119,7 +122,7 @@ async fn pump(
     let write = async move {
         let mut link = Link { shared, rules: shared.rules.subscribe(), ends };
         while let Some((received_at, chunk)) = queued.recv().await {
-            link.pass(received_at, chunk.len()).await;
+            link.wait_to_forward(received_at, chunk.len()).await;
             if to.write_all(&chunk).await.is_err() {
                 return;
             }
@@ -141,23 +144,24 @@ struct Link<'a> {
 
 impl Link<'_> {
     /// Waits until a chunk may be forwarded.
-    async fn pass(&mut self, received_at: Instant, length: usize) {
-        let current = rule(&self.rules.borrow_and_update(), self.ends);
+    async fn wait_to_forward(&mut self, received_at: Instant, length: usize) {
+        let current = rule_for(&self.rules.borrow_and_update(), self.ends);
         if current == Rule::default() {
             return;
         }
-        self.shared.touch();
+        self.shared.count_affected();
 
         let Rule { delay_ms, jitter_ms, .. } = current;
         let jitter = if jitter_ms > 0 { rand::rng().random_range(0..=jitter_ms) } else { 0 };
         tokio::time::sleep_until(received_at + Duration::from_millis(delay_ms + jitter)).await;
 
         if let Some(rate) = current.rate.filter(|rate| *rate > 0) {
+            // The division cannot fail, because a rate of zero was filtered out.
             let micros = (length as u64).saturating_mul(1_000_000).checked_div(rate).unwrap_or(0);
             tokio::time::sleep(Duration::from_micros(micros)).await;
         }
 
         let ends = self.ends;
-        drop(self.rules.wait_for(|rules| !rule(rules, ends).hold).await);
+        drop(self.rules.wait_for(|rules| !rule_for(rules, ends).hold).await);
     }
 }

@@ -18,19 +18,19 @@ fn proc_net_address(address: SocketAddr) -> Option<String> {
 }
 
 /// Returns the inode of the socket that opened a connection.
-fn inode(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u64> {
+fn find_socket_inode(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u64> {
     let from = proc_net_address(from)?;
     let to = proc_net_address(to)?;
 
     table.lines().find_map(|line| {
         let mut words = line.split_whitespace().skip(1);
         let is_match = words.next() == Some(&from) && words.next() == Some(&to);
-        // The inode is the tenth field of the line.
+        // The inode is the tenth field of the line, and three fields have been consumed.
         if is_match { words.nth(6)?.parse().ok() } else { None }
     })
 }
 
-fn holds(pid: u32, inode: u64) -> bool {
+fn has_open_socket(pid: u32, inode: u64) -> bool {
     let name = format!("socket:[{inode}]");
     let files = files::entries(std::path::Path::new(&format!("/proc/{pid}/fd")));
     files.iter().any(|file| std::fs::read_link(file).is_ok_and(|to| to.as_os_str() == &*name))
@@ -43,8 +43,8 @@ pub(crate) fn process_of(
     processes: impl IntoIterator<Item = (u64, u32)>,
 ) -> Option<u64> {
     let table = std::fs::read_to_string("/proc/self/net/tcp").ok()?;
-    let inode = inode(&table, from, to)?;
-    processes.into_iter().find(|(_, pid)| holds(*pid, inode)).map(|(host, _)| host)
+    let inode = find_socket_inode(&table, from, to)?;
+    processes.into_iter().find(|(_, pid)| has_open_socket(*pid, inode)).map(|(host, _)| host)
 }
 
 #[cfg(test)]

@@ -62,7 +62,8 @@ impl Requester {
         *locked(&self.steady) = binding;
     }
 
-    /// Asks for a revoked binding now, while a follower may lack the revocation, and again later.
+    /// Requests a revoked binding immediately, while a follower may not yet have applied the
+    /// revocation, and remembers the binding so that it is requested again later.
     pub(super) fn add_revoked(&self, binding: Binding) {
         self.ask_all(binding);
         let mut revoked = locked(&self.revoked);
@@ -79,12 +80,18 @@ impl Requester {
 
     /// Repeats requests until the workload stops, even while no command can be committed.
     pub(super) async fn repeat(&self) {
-        for tick in (0..usize::MAX).take_while(|_| !self.shared.stopped()) {
+        for tick in 0..usize::MAX {
+            if self.shared.stopped() {
+                break;
+            }
             tokio::time::sleep(REPEAT_INTERVAL).await;
 
-            let steady = locked(&self.steady).filter(|_| tick.is_multiple_of(STEADY_INTERVALS));
+            let steady =
+                if tick.is_multiple_of(STEADY_INTERVALS) { *locked(&self.steady) } else { None };
             let revoked = locked(&self.revoked);
-            // The index decreases, so that it does not follow one binding through the queue.
+            // Also request one older binding. Each new revocation moves the bindings to higher
+            // indices, so the index counts down; counting up could select the same binding every
+            // time.
             let older =
                 (usize::MAX - tick).checked_rem(revoked.len()).and_then(|index| revoked.get(index));
             for binding in [revoked.front(), older, steady.as_ref()].into_iter().flatten() {
@@ -102,22 +109,18 @@ impl Requester {
 
 /// Sends one request and records it.
 async fn ask(shared: Arc<Shared>, server: String, binding: Binding) {
-    let unanswered = |reason: String| ClientError::Unreachable {
-        waited: Duration::ZERO,
-        attempts: 1,
-        answers: format!("{server}: {reason}"),
-        outcome_unknown: true,
-        retry_after: None,
-    };
-
     let answer = async {
-        match post(&server, &binding.request).await {
-            Ok((200, body)) => {
+        let response = post(&server, &binding.request)
+            .await
+            .map_err(|error| unanswered(&server, &format!("{error:#}")))?;
+        let Response { status, body } = response;
+        match status {
+            200 => {
                 let point = Point::from_jwk(body.as_bytes()).map_or(body, |point| point.to_jwk());
                 Ok(Reply::UnlockAnswer { point })
             }
             // The servers keep only the newest revoked bindings, and return 404 for older ones.
-            Ok((status @ (403 | 404), _)) => Err(ClientError::Refused(Refusal {
+            403 | 404 => Err(ClientError::Refused(Refusal {
                 kind: ErrorKind::Conflict,
                 reason: UNLOCK_REFUSED.to_owned(),
                 message: format!("status {status}"),
@@ -127,8 +130,7 @@ async fn ask(shared: Arc<Shared>, server: String, binding: Binding) {
                 retry_after: None,
                 outcome_unknown: false,
             })),
-            Ok((status, _)) => Err(unanswered(format!("status {status}"))),
-            Err(error) => Err(unanswered(format!("{error:#}"))),
+            _ => Err(unanswered(&server, &format!("status {status}"))),
         }
     };
 
@@ -141,8 +143,25 @@ async fn ask(shared: Arc<Shared>, server: String, binding: Binding) {
     shared.caller.call(route, Call::Unlock { operation }, answer).await;
 }
 
-/// Posts a request on a new connection, and returns the status and the body of the response.
-async fn post(server: &str, request: &ExchangeRequest) -> anyhow::Result<(u16, String)> {
+/// Returns the error for a request whose outcome is unknown.
+fn unanswered(server: &str, reason: &str) -> ClientError {
+    ClientError::Unreachable {
+        waited: Duration::ZERO,
+        attempts: 1,
+        answers: format!("{server}: {reason}"),
+        outcome_unknown: true,
+        retry_after: None,
+    }
+}
+
+/// An HTTP response.
+struct Response {
+    status: u16,
+    body: String,
+}
+
+/// Posts a request on a new connection.
+async fn post(server: &str, request: &ExchangeRequest) -> anyhow::Result<Response> {
     let path = request.path();
     let jwk = request.point.to_jwk();
     let request = format!(
@@ -160,5 +179,6 @@ async fn post(server: &str, request: &ExchangeRequest) -> anyhow::Result<(u16, S
     tokio::time::timeout(FAILOVER_CALL_TIMEOUT, exchange).await??;
 
     let (head, body) = response.split_once("\r\n\r\n").context("no response")?;
-    Ok((head.split(' ').nth(1).context("no status")?.parse()?, body.to_owned()))
+    let status = head.split(' ').nth(1).context("no status")?.parse()?;
+    Ok(Response { status, body: body.to_owned() })
 }
