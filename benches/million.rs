@@ -183,7 +183,7 @@ async fn main() -> Result<()> {
     let during_import = async {
         let administrator = shared.0.administrator()?;
         let index = async || {
-            let members = administrator.status(false).await?.members;
+            let members = administrator.status().await?.members;
             anyhow::Ok(members.iter().map(|member| member.applied_index).max())
         };
         let before = index().await?;

@@ -78,10 +78,10 @@ fn receipts() {
     let signature = signer.sign_receipt(&fields).unwrap();
     let verifier = StatementVerifier::new(CLUSTER, node_ca.clone());
     timing::measure_calls("verify a receipt of a known node", 1, || {
-        verifier.receipt(&fields, node, signer.chain(), &signature, now).unwrap()
+        verifier.verify_receipt(&fields, node, signer.chain(), &signature, now).unwrap()
     });
     timing::measure_calls("verify a receipt of a new node", 1, || {
         let verifier = StatementVerifier::new(CLUSTER, node_ca.clone());
-        verifier.receipt(&fields, node, signer.chain(), &signature, now).unwrap();
+        verifier.verify_receipt(&fields, node, signer.chain(), &signature, now).unwrap();
     });
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use holdfast_agent::decisions::reconciler::{
     DeviceIdentity, Reconciler, ReconcilerOptions, ReconcilerParts, VolumeReport, WaitReason,
 };
-use holdfast_agent::decisions::report::compliance;
+use holdfast_agent::decisions::report::build_report;
 use holdfast_agent::platform::machine::DeviceProfile;
 use holdfast_agent::providers::luks2::Luks2;
 use holdfast_agent::providers::luks2::unlock_secrets::{
@@ -110,7 +110,7 @@ impl AgentTask {
             has_tpm: None,
             is_portable: None,
         };
-        reconciler.put_report(compliance(&about, &[], &[volume], &[])).unwrap();
+        reconciler.put_report(build_report(&about, &[], &[volume], &[])).unwrap();
     }
 
     /// Runs the agent until it has nothing more to do.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use holdfast_agent::decisions::reconciler::DeviceIdentity;
-use holdfast_agent::decisions::report::compliance;
+use holdfast_agent::decisions::report::build_report;
 use holdfast_agent::platform::machine::DeviceProfile;
 use holdfast_agent::providers::luks2::{Luks2, Luks2Options};
 use holdfast_agent::volume::VolumeProvider as _;
@@ -105,7 +105,7 @@ impl Laptop {
         };
         let found = self.provider.discover().await.unwrap();
         assert!(!format!("{found:?}").contains("secret-of"), "{found:?}");
-        let volumes = compliance(&profile, &[], &found, &[]).volumes;
+        let volumes = build_report(&profile, &[], &found, &[]).volumes;
         let methods = ["/", "/home"].map(|at| {
             let volume = volumes.iter().find(|volume| volume.mount_point == at).unwrap();
             volume.unlock_methods().map(|it| format!("{it:?}")).collect::<Vec<_>>().join(" ")

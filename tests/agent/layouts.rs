@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use holdfast_agent::decisions::reconciler::{AdminKeyStatus, DeviceIdentity, UnlockProvider as _};
-use holdfast_agent::decisions::report::compliance;
+use holdfast_agent::decisions::report::build_report;
 use holdfast_agent::platform::machine::DeviceProfile;
 use holdfast_agent::providers::luks2::unlock_secrets::{SystemUnlocks, UnlockOptions};
 use holdfast_agent::providers::luks2::{KernelPaths, Luks2, Luks2Options};
@@ -147,7 +147,7 @@ pub(crate) fn report(volumes: &[Volume]) -> Vec<v1::VolumeCompliance> {
         has_tpm: None,
         is_portable: None,
     };
-    compliance(&profile, &[], volumes, &[]).volumes
+    build_report(&profile, &[], volumes, &[]).volumes
 }
 
 /// Returns the verdict, if the key of every encrypted volume is escrowed, and the reported volumes.

@@ -211,7 +211,7 @@ impl Site {
     /// Returns the node and the component of each fault in the cluster's status.
     async fn faults(&self) -> Result<Vec<(u64, String)>, String> {
         tokio::time::sleep(STATUS_INTERVAL).await;
-        let status = self.harness.client(&self.harness.administrator).status(true).await;
+        let status = self.harness.client(&self.harness.administrator).status_of_all_members().await;
         let mut faults = Vec::new();
         for member in status.map_err(|error| error.to_string())?.members {
             let node = member.node.unwrap().node_id;

@@ -86,7 +86,7 @@ async fn approval_survives_leader_kill_and_is_single_use_across_nodes() {
     harness.cluster.kill_node(leader).await.unwrap();
     let left: Vec<_> = (1..=3).filter(|id| *id != leader).collect();
     wait_for("another one leads", WAIT_TIMEOUT, || async {
-        let status = harness.client_of_node(left[0], &harness.administrator).status(false).await;
+        let status = harness.client_of_node(left[0], &harness.administrator).status().await;
         let led = status.map_err(|error| error.to_string())?.leader_id;
         if led == 0 || led == leader { Err(format!("{led} leads")) } else { Ok(()) }
     })

@@ -23,7 +23,7 @@ fn request(protector: ProtectorId) -> v1::DiscloseKeyRequest {
 
 async fn opened_since_start(harness: &Harness, node: u64) -> String {
     let address = harness.cluster.node(node).unwrap().ports().http_address();
-    let (_, page) = http_get(&address, "/metrics").await.unwrap();
+    let page = http_get(&address, "/metrics").await.unwrap().body;
     let line = page.lines().find(|line| line.starts_with("holdfast_disclosures_total ")).unwrap();
     line.to_owned()
 }

@@ -11,7 +11,7 @@ use holdfast_agent::config::{Config, Layer};
 use holdfast_agent::decisions::reconciler::{
     Reconciler, ReconcilerOptions, ReconcilerParts, WaitReason,
 };
-use holdfast_agent::decisions::report::compliance;
+use holdfast_agent::decisions::report::build_report;
 use holdfast_agent::platform::machine::{DeviceProfile, Machine, MachineInfo};
 use holdfast_agent::providers::bitlocker::fake::{
     FakeProtector, FakeVolume, FakeWindows, NUMERICAL_PASSWORD,
@@ -253,7 +253,7 @@ impl Computer {
         let paths: Vec<&Path> = required.iter().chain(known).map(PathBuf::as_path).collect();
         let reports = agent.round(&paths).await.unwrap();
         let found = provider.discover().await.unwrap();
-        agent.put_report(compliance(&self.profile, &[], &found, &reports)).unwrap();
+        agent.put_report(build_report(&self.profile, &[], &found, &reports)).unwrap();
         agent.round(&[]).await.unwrap();
         self.link.disconnect();
         let waits = |why: &WaitReason| matches!(why, WaitReason::Escrow(_) | WaitReason::Report);

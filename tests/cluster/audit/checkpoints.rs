@@ -39,7 +39,7 @@ async fn with_audit(lines: impl Fn(&LocalNode) -> String) -> Harness {
 async fn wait_for_metric_line(node: &LocalNode, line: &str) {
     let address = node.ports().http_address();
     wait_for(line, WAIT_TIMEOUT, || async {
-        let page = http_get(&address, "/metrics").await.map_err(|error| error.to_string())?.1;
+        let page = http_get(&address, "/metrics").await.map_err(|error| error.to_string())?.body;
         if page.lines().any(|found| found == line) { Ok(()) } else { Err(page) }
     })
     .await

@@ -211,8 +211,11 @@ async fn deny_node_and_assert_cut_off(harness: &Harness, node: u64) {
     .await
     .unwrap();
     let other = (1..=3).find(|id| *id != node).unwrap();
-    let cluster_status =
-        harness.client_of_node(other, &harness.administrator).status(true).await.unwrap();
+    let cluster_status = harness
+        .client_of_node(other, &harness.administrator)
+        .status_of_all_members()
+        .await
+        .unwrap();
     let is_denied_node = |member: &&v1::MemberStatus| member.node.as_ref().unwrap().node_id == node;
     let member = cluster_status.members.iter().find(is_denied_node).unwrap();
     let denied = format!("the certificate of node/{node} was denied by an administrator");

@@ -39,10 +39,10 @@ async fn certificates_of_the_wrong_kind_authority_or_time_are_refused() {
     // A server's certificate reads the status from that server, and from no other.
     let client_port = |id| harness.cluster.node(id).unwrap().ports().client_address();
     let own = harness.short_deadline_client(&client_port(2), &ca, &node);
-    assert_eq!(own.status(true).await.unwrap().members.len(), 3);
+    assert_eq!(own.status_of_all_members().await.unwrap().members.len(), 3);
     assert_eq!(own.grants().await.unwrap_err().reason(), "NOT_AN_OPERATOR");
     let other = harness.short_deadline_client(&client_port(1), &ca, &node);
-    assert_eq!(other.status(true).await.unwrap_err().kind(), ErrorKind::Denied);
+    assert_eq!(other.status_of_all_members().await.unwrap_err().kind(), ErrorKind::Denied);
     // A node certificate is accepted at the peer port, but that port does not offer this service.
     let answered =
         harness.short_deadline_client(&peer_port, &ca, &node).find_keys(ANY).await.unwrap_err();

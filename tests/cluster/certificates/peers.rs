@@ -60,7 +60,7 @@ impl Claim {
 
 /// Returns the correct claim for a call from one member to another.
 async fn claim(harness: &Harness, from: u64, to: u64) -> Claim {
-    let status = harness.cluster.administrator().unwrap().status(true).await.unwrap();
+    let status = harness.cluster.administrator().unwrap().status_of_all_members().await.unwrap();
     let incarnation = |id: u64| {
         let mut members = status.members.iter();
         let found = members.find(|member| member.node.as_ref().unwrap().node_id == id);
@@ -160,7 +160,7 @@ async fn peer_port_offers_a_window_of_8_mib() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_peer_call_is_accepted_with_a_wrong_identity() {
     let harness = Harness::start().await;
-    let status = harness.cluster.administrator().unwrap().status(true).await.unwrap();
+    let status = harness.cluster.administrator().unwrap().status_of_all_members().await.unwrap();
     let incarnation = |id: u64| {
         let mut members = status.members.iter();
         let found = members.find(|member| member.node.as_ref().unwrap().node_id == id);
@@ -210,7 +210,7 @@ async fn no_peer_call_is_accepted_with_a_wrong_identity() {
 async fn non_member_may_call_hello_but_is_refused_member_services() {
     let mut harness = Harness::start().await;
     harness.cluster.add_node(4).unwrap();
-    let status = harness.cluster.administrator().unwrap().status(true).await.unwrap();
+    let status = harness.cluster.administrator().unwrap().status_of_all_members().await.unwrap();
     let first = status.members.iter().find(|m| m.node.as_ref().unwrap().node_id == 1).unwrap();
     let claim = Claim {
         cluster: harness.cluster.pki().cluster().to_string(),
@@ -401,7 +401,7 @@ async fn a_state_that_differs_at_the_same_index_raises_an_alarm() {
     let mut harness = Harness::start().await;
     harness.cluster.stop_node(3).await.unwrap();
     harness.cluster.leader().await.unwrap();
-    let status = harness.cluster.administrator().unwrap().status(true).await.unwrap();
+    let status = harness.cluster.administrator().unwrap().status_of_all_members().await.unwrap();
     let index = status.members.iter().map(|member| member.applied_index).max().unwrap();
 
     // Impersonate node 3, with its certificate and at its address.

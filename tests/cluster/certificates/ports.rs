@@ -35,7 +35,7 @@ pub(crate) struct Claims {
 impl Claims {
     /// Returns the correct claims for a call from one member to another.
     pub(crate) async fn of_member(harness: &Harness, from: u64, to: u64) -> Self {
-        let status = harness.client(&harness.administrator).status(true).await.unwrap();
+        let status = harness.client(&harness.administrator).status_of_all_members().await.unwrap();
         let incarnation = |id: u64| {
             let of = |m: &&holdfast_proto::v1::MemberStatus| m.node.as_ref().unwrap().node_id == id;
             status.members.iter().find(of).unwrap().incarnation.clone()
@@ -123,7 +123,7 @@ async fn peer_port_accepts_a_node_only_if_all_its_claims_are_correct() {
 /// Returns the number of TLS handshakes that a port of node 1 has refused since the server started.
 async fn refused_handshakes(harness: &Harness, port: &str) -> u64 {
     let address = harness.cluster.node(1).unwrap().ports().http_address();
-    let (_, page) = http_get(&address, "/metrics").await.unwrap();
+    let page = http_get(&address, "/metrics").await.unwrap().body;
     let name = format!("holdfast_{port}_tls_handshake_failures_total ");
     let line = page.lines().find_map(|line| line.strip_prefix(&name)).unwrap();
     line.parse().unwrap()

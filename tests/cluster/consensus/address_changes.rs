@@ -20,7 +20,7 @@ fn moved_to(harness: &Harness, node: u64, host: u64) -> String {
 
 /// Returns the peer addresses in the membership, sorted by node id.
 async fn recorded(harness: &Harness) -> Vec<(u64, String)> {
-    let status = harness.client(&harness.administrator).status(true).await.unwrap();
+    let status = harness.client(&harness.administrator).status_of_all_members().await.unwrap();
     let nodes = status.members.into_iter().filter_map(|member| member.node);
     let mut all: Vec<_> = nodes.map(|node| (node.node_id, node.peer_address)).collect();
     all.sort();

@@ -80,7 +80,7 @@ async fn leader_transfers_leadership_before_a_graceful_shutdown() {
     harness.signal(leader, Signal::TERM);
     let other = harness.client_of_node(leader % 3 + 1, &harness.administrator);
     wait_for("another server leads", WAIT_TIMEOUT, || async {
-        let leads = other.status(false).await.map_err(|error| error.to_string())?.leader_id;
+        let leads = other.status().await.map_err(|error| error.to_string())?.leader_id;
         if [0, leader].contains(&leads) { Err(format!("node {leads} leads")) } else { Ok(()) }
     })
     .await
@@ -164,7 +164,7 @@ async fn term_of_the_leader(harness: &Harness) -> u64 {
     let client = harness.client(&harness.administrator);
     let leads = |member: &&v1::MemberStatus| member.role == v1::MemberRole::Leader as i32;
     wait_for("a member says that it leads", WAIT_TIMEOUT, || async {
-        let status = client.status(true).await.map_err(|error| error.to_string())?;
+        let status = client.status_of_all_members().await.map_err(|error| error.to_string())?;
         let term = status.members.iter().find(leads).map(|member| member.term);
         term.ok_or_else(|| "nobody does".to_owned())
     })

@@ -34,7 +34,7 @@ async fn dead_server_is_replaced_under_a_new_id_and_leadership_is_transferred() 
         harness.run(&harness.administrator, &["cluster", "replace", "keys7", &node]).await;
     let reported = unknown.assert_code(exit::NOT_FOUND).stderr();
     assert!(reported.contains("the members are 1 ("), "{reported}");
-    let status = harness.client(&harness.administrator).status(true).await.unwrap();
+    let status = harness.client(&harness.administrator).status_of_all_members().await.unwrap();
     assert_eq!(status.members.len(), 3, "node 4 was not added");
     let replace = ["cluster", "replace", "3", &node];
     let by_name = ["cluster", "replace", &harness.cluster.spec(3).unwrap().client_address, &node];
@@ -203,7 +203,7 @@ async fn assert_removed_id_is_not_reused(harness: &mut Harness) {
     let ca = harness.cluster.client_ca();
     let client = harness.short_deadline_client(&spec.client_address, &ca, &harness.administrator);
     wait_for("node 3 tells no status", WAIT_TIMEOUT, || async {
-        match client.status(true).await {
+        match client.status_of_all_members().await {
             Err(error) if error.to_string().contains("node 3 was removed from the cluster") => {
                 Ok(())
             }

@@ -97,9 +97,9 @@ async fn only_an_unanswered_write_is_reported_as_possibly_applied() {
     let address = harness.cluster.node(1).unwrap().ports().client_address();
     let ca = harness.cluster.client_ca();
     let client = harness.short_deadline_client(&address, &ca, &harness.administrator);
-    client.status(false).await.unwrap();
+    client.status().await.unwrap();
     harness.signal(1, rustix::process::Signal::STOP);
-    let (read, write) = tokio::join!(client.status(false), client.seal_cluster("a test"));
+    let (read, write) = tokio::join!(client.status(), client.seal_cluster("a test"));
     harness.signal(1, rustix::process::Signal::CONT);
     let is_unknown =
         |error: holdfast_client::ClientError| error.to_string().contains("carried out anyway");

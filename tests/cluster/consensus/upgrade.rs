@@ -98,7 +98,7 @@ async fn rolling_upgrade_under_load_is_reversible_until_an_administrator_finishe
     assert_eq!(finish(&harness).await.assert_code(exit::OK).json()["changed"], true);
     wait_for("all servers have the next version", WAIT_TIMEOUT, || async {
         for node in 1..=3 {
-            let status = harness.client_of_node(node, &harness.administrator).status(false).await;
+            let status = harness.client_of_node(node, &harness.administrator).status().await;
             if !status.is_ok_and(|status| status.state_version == next) {
                 return Err(format!("node {node} has not"));
             }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use holdfast_core::domain::{ProtectorKind, RecoveryKey};
-use holdfast_devtools::local_cluster::{LocalNode, http_get, wait_for};
+use holdfast_devtools::local_cluster::{HttpResponse, LocalNode, http_get, wait_for};
 use secrecy::ExposeSecret as _;
 
 use crate::support::harness::{
@@ -185,7 +185,8 @@ async fn no_plaintext_key_is_in_data_directories_logs_or_metrics() {
     let search = Search::new(keys.iter().flat_map(forms).collect());
     let mut found = Vec::new();
     for node in harness.cluster.nodes() {
-        let (status, metrics) = http_get(&node.ports().http_address(), "/metrics").await.unwrap();
+        let HttpResponse { status, body: metrics } =
+            http_get(&node.ports().http_address(), "/metrics").await.unwrap();
         assert_eq!(status, 200);
         assert!(metrics.len() > 500, "there are metrics to search: {metrics}");
         found.extend(search.in_bytes("metrics", metrics.as_bytes()));

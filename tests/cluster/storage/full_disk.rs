@@ -67,7 +67,7 @@ async fn wait_until_caught_up(harness: &mut Harness, node: u64) {
 
 async fn member(harness: &Harness, node: u64) -> v1::MemberStatus {
     let administrator = harness.client(&harness.administrator);
-    let status = administrator.status(true).await.unwrap();
+    let status = administrator.status_of_all_members().await.unwrap();
     let of = |member: &v1::MemberStatus| member.node.as_ref().map(|node| node.node_id);
     status.members.into_iter().find(|member| of(member) == Some(node)).unwrap()
 }

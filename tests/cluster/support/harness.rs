@@ -322,7 +322,8 @@ impl Harness {
     /// Fetches a page from a server's monitoring port, and returns the HTTP status and body.
     pub(crate) async fn page(&self, node: u64, path: &str) -> (u16, String) {
         let address = self.cluster.node(node).unwrap().ports().http_address();
-        http_get(&address, path).await.unwrap()
+        let response = http_get(&address, path).await.unwrap();
+        (response.status, response.body)
     }
 
     /// Waits until a server that cannot start or continue has exited. Returns its exit code and
@@ -349,7 +350,7 @@ impl Harness {
     pub(crate) async fn metric(&self, node: u64, name: impl Series) -> f64 {
         let name = &name.on(node);
         let address = self.cluster.node(node).unwrap().ports().http_address();
-        let (_, page) = http_get(&address, "/metrics").await.unwrap();
+        let page = http_get(&address, "/metrics").await.unwrap().body;
         let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.unwrap_or_else(|| panic!("no {name}\n{page}")).parse().unwrap()
     }

@@ -39,7 +39,7 @@ async fn start(harness: &Harness, samba: &Samba, name: &str) -> tokio::process::
 async fn wait_for_outcome(harness: &Harness, outcome: SyncOutcome, words: &str) {
     let client = harness.client(&harness.administrator);
     wait_for(&format!("both services report {outcome:?}"), MINUTE, || async {
-        let syncs = client.status(false).await.map_err(|error| error.to_string())?.syncs;
+        let syncs = client.status().await.map_err(|error| error.to_string())?.syncs;
         let reports = syncs.iter().filter_map(|sync| sync.report.as_ref());
         let matching =
             reports.filter(|one| one.outcome() == outcome && one.problem.contains(words));
@@ -97,7 +97,7 @@ async fn expect_computers(
     exit_code: i32,
 ) {
     let without_key = missing.len() as u64;
-    let status = harness.client(&harness.administrator).status(false).await.unwrap();
+    let status = harness.client(&harness.administrator).status().await.unwrap();
     let counts: Vec<_> =
         status.syncs.into_iter().map(|sync| sync.report.unwrap().computers).collect();
     assert_eq!(counts, [Some(ComputerCounts { with_key, without_key }); 2]);
