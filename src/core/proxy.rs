@@ -30,7 +30,8 @@ impl ProxySettings {
     /// Returns the proxy through which `destination` is reached; `None` if it is reached directly,
     /// or if the proxy's URL is invalid.
     pub fn proxy_for(&self, destination: &Uri) -> Option<Intercept> {
-        let matcher = Matcher::builder().https(self.url.clone()).no(self.exceptions()).build();
+        let matcher =
+            Matcher::builder().https(self.url.clone()).no(self.exceptions()).build_lossy();
         matcher.intercept(destination)
     }
 

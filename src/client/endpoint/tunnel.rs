@@ -43,7 +43,7 @@ impl ProxyRoute {
         // the client would otherwise bypass the proxy.
         let proxy = Matcher::builder()
             .https(settings.url.clone())
-            .build()
+            .build_lossy()
             .intercept(&uri)
             .filter(|intercept| intercept.uri().scheme_str() == Some("http"))
             .ok_or_else(|| {
