@@ -32,7 +32,9 @@ pub struct SyncArgs {
     controllers: Vec<String>,
     #[command(flatten)]
     access: SourceAccess,
-    /// List the active Windows computers that have no key in Holdfast as CSV, and exit
+    /// List the active Windows computers without a stored key from the directory as CSV, and exit
+    ///
+    /// Keys that only another source has, such as MBAM, are not counted.
     ///
     /// This reads one domain controller, needs the role data-migration, and changes nothing. The
     /// exit code is 7 if the directory withholds keys from the user.

@@ -20,9 +20,9 @@ pub(super) struct SyncView {
     overdue: bool,
     keys: u64,
     refused: u64,
-    /// The active Windows computers that have a key in Holdfast; null if unknown.
+    /// The active Windows computers with a stored key from the directory; null if unknown.
     computers_with_key: Option<u64>,
-    /// The active Windows computers that have no key in Holdfast; null if unknown.
+    /// The active Windows computers without a stored key from the directory; null if unknown.
     computers_without_key: Option<u64>,
     problem: String,
 }
@@ -73,7 +73,7 @@ impl SyncView {
         let source = &self.source;
         match self.computers_with_key.zip(self.computers_without_key) {
             Some((with_key, without_key)) => {
-                format!("{source}: {with_key} with a key in Holdfast, {without_key} without")
+                format!("{source}: {with_key} with a key from the directory, {without_key} without")
             }
             None => format!("{source}: unknown"),
         }

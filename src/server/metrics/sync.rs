@@ -45,16 +45,16 @@ impl Sources {
             out,
             &statuses,
             "sync_computers_with_key",
-            "Active Windows computers of a source that have a key in Holdfast; absent while the \
-                     source is overdue",
+            "Active Windows computers of a source with a stored key from that source; absent \
+             while the source is overdue",
             |status| Some(status.computers(now)?.with_key),
         )?;
         write_gauge(
             out,
             &statuses,
             "sync_computers_without_key",
-            "Active Windows computers of a source that have no key in Holdfast; absent while the \
-                     source is overdue",
+            "Active Windows computers of a source without a stored key from that source; absent \
+             while the source is overdue",
             |status| Some(status.computers(now)?.without_key),
         )?;
         write_gauge(

@@ -1,4 +1,4 @@
-//! Finds the computers of a directory that have no key in Holdfast.
+//! Finds the computers for which Holdfast stores no key from the directory.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,8 @@ pub(super) async fn list(
 
     printer.print_raw(&format_csv(&missing))?;
     printer.progress(format!(
-        "{} of {} active Windows computers have no key in Holdfast",
+        "{} of {} active Windows computers have no key from the directory in Holdfast; keys \
+         that only another source has, such as MBAM, are not counted",
         missing.len(),
         computers.len()
     ));

@@ -103,8 +103,10 @@ async fn expect_computers(
     assert_eq!(counts, [Some(ComputerCounts { with_key, without_key }); 2]);
 
     let status = harness.run(&harness.administrator, &["cluster", "status"]).await.stdout();
-    let line =
-        format!("{}: {with_key} with a key in Holdfast, {without_key} without", samba.address);
+    let line = format!(
+        "{}: {with_key} with a key from the directory, {without_key} without",
+        samba.address
+    );
     assert!(status.contains(&line), "{status}");
 
     let labels = format!("{{source=\"{}\",sync=\"one\"}}", samba.address);
