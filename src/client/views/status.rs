@@ -202,7 +202,12 @@ impl StatusView {
         let role = if member.reachable || !self.quorum { member.role } else { "UNREACHABLE" };
         let vote = if member.voter { "yes" } else { "no" };
         let unsealed = if member.unsealed == Some(true) { "yes" } else { "NO" };
-        let worst_fault = self.faults_of(member.node_id).next();
+        let mut faults = self.faults_of(member.node_id);
+        let worst_fault = dash(faults.next().map_or("", |fault| &fault.kind));
+        let fault_summary = match faults.count() {
+            0 => worst_fault,
+            others => format!("{worst_fault} (+{others} more)"),
+        };
 
         [
             member.node_id.to_string(),
@@ -216,7 +221,7 @@ impl StatusView {
             if_reachable(member.state_digest.get(..12).unwrap_or_default()),
             if_reachable(&member.version),
             number_or_dash(member.newest_state_version.map(u64::from)),
-            dash(worst_fault.map_or("", |fault| &fault.kind)),
+            fault_summary,
         ]
     }
 }

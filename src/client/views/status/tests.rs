@@ -47,6 +47,25 @@ fn the_exit_code_follows_from_the_servers_list_of_faults() {
 }
 
 #[test]
+fn the_fault_column_counts_further_faults() {
+    let fault = |kind: &str, node_ids: Vec<u64>| v1::ClusterFault {
+        kind: kind.to_owned(),
+        severity: v1::FaultSeverity::Warning.into(),
+        node_ids,
+        ..Default::default()
+    };
+    let faults = vec![fault("disk_low", vec![1]), fault("backup_location", vec![1, 2])];
+    let members = vec![member(1, true), member(2, true), member(3, true)];
+    let view = StatusView::from(v1::GetStatusResponse { members, faults, ..Default::default() });
+
+    let cells = view.members.iter().map(|member| {
+        let [.., cell] = view.member_row(member);
+        cell
+    });
+    assert_eq!(cells.collect::<Vec<_>>(), ["disk_low (+1 more)", "backup_location", "-"]);
+}
+
+#[test]
 fn a_due_certificate_is_listed() {
     let certificates = vec![v1::CertificateExpiry { renewal_due: true, ..Default::default() }];
     let view = StatusView::from(v1::GetStatusResponse { certificates, ..Default::default() });
