@@ -102,8 +102,9 @@ pub enum DirectoryError {
     /// The domain controller's certificate is not trusted. Holds its address, the reason and the
     /// certificate's fingerprint.
     #[error(
-        "{0}: its certificate is refused: {1}. If the domain controller itself shows the same \
-         fingerprint, give --pin {2}"
+        "{0}: its certificate is refused: {1}. If the issuer is unknown, give the domain's CA with \
+         --directory-ca. Or, if the domain controller itself shows the same fingerprint, \
+         give --pin {2}"
     )]
     Certificate(Arc<str>, String, Fingerprint),
     /// The domain controller rejected the credentials of the LDAP bind. Holds its address, the user
