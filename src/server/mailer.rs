@@ -305,8 +305,8 @@ fn format_disclosure_body(subject: &str, record: &AuditRecord, records: &[AuditR
         "{subject}.\n\n\
          When:    {}\nTo whom: {recipient}, {channel}\nReason:  {reason}\nKey ID:  {id}\n\n\
          If you know nothing of this, tell your help desk: your computer may have been stolen.\n\
-         The key keeps working until the computer replaces it, which a computer that is marked as \
-         lost cannot do.\n",
+         The key keeps working until it is replaced. That does not happen automatically if the \
+         computer has no Holdfast agent or is marked as lost.\n",
         time(record.time.as_millis()),
     )
 }
