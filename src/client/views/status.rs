@@ -263,7 +263,8 @@ impl Show for StatusView {
         if let Some(restore) = &self.restored {
             let state = time(restore.state_time_ms);
             let progress = format!(
-                "{} of {} devices have checked in since, and {} have sent a newer key",
+                "{} of {} devices have checked in since, and {} have sent a newer key (the total \
+                 includes any imported devices without an agent, which never check in)",
                 restore.called, restore.devices, restore.newer
             );
             facts.push(("restored", format!("to the state of {state}; {progress}")));
