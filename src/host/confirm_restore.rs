@@ -80,8 +80,9 @@ pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> CommandResult {
 
     let changed = client.confirm_restore(&root).await?;
     let description =
-        "the restored cluster can be unsealed (holdfast root-key unseal, with --auto \
-         unless the root key is split)"
+        "the restored cluster can be unsealed (a waiting `cluster invite --restore` does that \
+         automatically unless the root key is split; if `holdfast root-key status` still shows it \
+         sealed, run `holdfast root-key unseal`, with --auto unless the root key is split)"
             .to_owned();
     printer.print(&ChangedView { what: description, changed })?;
     Ok(Exit::Ok)
