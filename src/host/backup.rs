@@ -34,6 +34,9 @@ pub(crate) enum BackupCommand {
     /// Example: `holdfast backup create --to /var/backups/holdfast`
     Create(CreateArgs),
     /// List the backups in a directory or bucket, and the root key that each needs
+    ///
+    /// VERIFIED shows whether `holdfast backup verify` has marked the file. A rehearsal does not
+    /// mark it.
     List {
         /// Directory, or s3://BUCKET/PREFIX
         #[arg(value_name = "DIR|s3://...")]
