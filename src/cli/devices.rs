@@ -44,6 +44,8 @@ pub enum DeviceCommand {
     },
     /// List the devices in your scope, ordered by id
     ///
+    /// VOLUMES does not count imported keys, so an imported device can have keys and show 0.
+    ///
     /// Example: `holdfast device list --group finance --limit 50`
     List {
         /// List only the devices in this group
