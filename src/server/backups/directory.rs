@@ -97,6 +97,20 @@ async fn watchdog(mut progress: watch::Receiver<bool>) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, problem)
 }
 
+/// Adds the uid of this process and the remedy to the operating system's "Permission denied".
+fn with_uid_advice(error: io::Error) -> io::Error {
+    if error.raw_os_error() != Some(Errno::ACCESS.raw_os_error()) {
+        return error;
+    }
+
+    let uid = rustix::process::geteuid().as_raw();
+    let message = format!(
+        "{error} for uid {uid}: grant access; on a share, the user holdfast needs the same uid on \
+         every server"
+    );
+    io::Error::new(error.kind(), message)
+}
+
 /// A directory that existed when it was opened.
 #[derive(Debug, Clone)]
 pub(super) struct Directory(PathBuf);
@@ -150,7 +164,7 @@ impl Directory {
             result = work => result,
             stalled = watchdog(progress) => Err(stalled),
         };
-        result.map_err(|error| BackupLocationError::io(path, error))
+        result.map_err(|error| BackupLocationError::io(path, with_uid_advice(error)))
     }
 
     /// Returns the semaphore that limits the threads for this directory, creating it if necessary.
@@ -387,6 +401,15 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
+
+    #[test]
+    fn denied_access_names_the_uid() {
+        let denied = with_uid_advice(io::Error::from_raw_os_error(Errno::ACCESS.raw_os_error()));
+        let uid = rustix::process::geteuid().as_raw();
+        assert_eq!(denied.kind(), io::ErrorKind::PermissionDenied);
+        assert!(denied.to_string().contains(&format!("for uid {uid}:")), "{denied}");
+        assert_eq!(with_uid_advice(io::Error::other("full")).to_string(), "full");
+    }
 
     #[test]
     fn abandoned_partial_file_is_removed_and_one_in_use_is_kept() {
