@@ -83,6 +83,11 @@ impl UnlockOrders {
         self.bindings.iter().filter(move |binding| binding.volume == volume)
     }
 
+    /// Returns true if a binding is valid, and was created for a volume with another id.
+    pub(crate) fn is_listed_elsewhere(&self, id: BindingId, volume: VolumeId) -> bool {
+        self.bindings.iter().any(|binding| binding.id == id && binding.volume != volume)
+    }
+
     pub(crate) fn record_creation(&mut self, volume: VolumeId, id: BindingId) {
         let status = BindingStatus::Untested;
         let cause = String::new();
@@ -202,12 +207,14 @@ pub(crate) fn next_step(
         return present.first().map(|binding| BindingStep::Remove(binding.id));
     };
 
-    // A binding from an earlier device id of this machine is never listed in the orders, but may
-    // still be needed to boot. Remove it only after a binding of the current id has passed a test.
+    // A binding from an earlier device id or volume id may still be needed to boot. Remove it only
+    // after a binding of the current ids has passed a test. The binding of another volume id is not
+    // revoked, because this volume may be a copy whose original still needs that binding.
     let has_successor = live.iter().any(|(listed, _)| listed.status.is_tested());
     for binding in present {
         let is_obsolete = match &binding.urls {
             Some(urls) if urls.device != orders.device => has_successor,
+            Some(_) if orders.is_listed_elsewhere(binding.id, volume) => has_successor,
             _ => live.iter().all(|(listed, _)| listed.id != binding.id),
         };
         if is_obsolete {

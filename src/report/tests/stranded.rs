@@ -153,6 +153,15 @@ fn change_that_strands_a_machine_is_reported_with_its_reason() {
 }
 
 #[test]
+fn binding_that_expires_after_a_disclosure_is_reported_beforehand() {
+    let mut rig = bound(BY_ADDRESS);
+    rig.disclose(1, 0);
+
+    let expected = "the binding will expire after a disclosure, and the agent has not replaced it";
+    assert_eq!(reason(&rig).as_deref(), Some(expected));
+}
+
+#[test]
 fn machine_is_stranded_once_none_of_its_servers_is_known_to_be_at_its_address() {
     let elsewhere = ["192.0.2.21:7406", "192.0.2.22:7406", "192.0.2.23:7406"];
     let one_stays = [elsewhere[0], elsewhere[1], BY_ADDRESS[2]];

@@ -427,7 +427,11 @@ impl Agent {
                 .iter()
                 .filter_map(|binding| binding.urls.as_ref())
                 .any(|urls| urls.device != pass.orders.device);
-            let is_bound = pass.orders.of_volume(id).next().is_some() || names_other_device;
+            let names_other_volume =
+                bindings.iter().any(|binding| pass.orders.is_listed_elsewhere(binding.id, id));
+            let is_bound = pass.orders.of_volume(id).next().is_some()
+                || names_other_device
+                || names_other_volume;
             pass.outcome.record_blocker(volume, blocker, is_bound);
         }
 

@@ -105,6 +105,21 @@ fn binding_of_an_earlier_device_id_stays_until_its_successor_is_tested() {
 }
 
 #[test]
+fn binding_of_an_earlier_volume_id_stays_until_its_successor_is_tested() {
+    let earlier = binding(1, &[1]);
+    let new = binding(2, &[1]);
+    let mut orders = listing(&[]);
+    orders.record_creation(volume(2), id(1));
+
+    assert_eq!(step(&[&earlier], &orders, &[]), None);
+    assert_eq!(step(&[&earlier], &orders, &[&[1]]), Some(Create(hosts(&[1]))));
+
+    orders.record_creation(volume(1), id(2));
+    orders.record_status(id(2), BindingStatus::Tested, "");
+    assert_eq!(step(&[&earlier, &new], &orders, &[&[1]]), Some(Remove(id(1))));
+}
+
+#[test]
 fn volume_is_not_bound_against_its_other_methods_or_the_policy() {
     use BindingBlocker::*;
     use ProtectorType::{ExternalKey, Network, Passphrase, Tpm};

@@ -40,6 +40,8 @@ pub enum StrandingCause {
     NoBinding,
     /// The servers refuse the device or the binding.
     Refused(Rejection),
+    /// The binding expires because the key was disclosed, and the agent has not replaced it.
+    Expiring,
     /// None of the binding's servers is known to be at its address any more.
     ServersMoved,
     /// The address of the last answered request is no longer in the permitted networks.
@@ -53,6 +55,9 @@ impl fmt::Display for StrandingCause {
         match self {
             Self::NoBinding => f.write_str("the volume has no valid binding"),
             Self::Refused(refusal) => f.write_str(refusal_phrase(refusal)),
+            Self::Expiring => f.write_str(
+                "the binding will expire after a disclosure, and the agent has not replaced it",
+            ),
             Self::ServersMoved => f.write_str("all servers of the binding were replaced or moved"),
             Self::OutsideNetworks => {
                 f.write_str("the machine's last address is outside network_unlock.networks")
@@ -131,6 +136,10 @@ impl UnlockEnvironment {
     ) -> Result<Option<StrandingCause>, StoreError> {
         if let Some(refusal) = binding_refusal(store, now, &self.scope, device.id, binding)? {
             return Ok(Some(StrandingCause::Refused(refusal)));
+        }
+
+        if binding.expires_at.is_some() {
+            return Ok(Some(StrandingCause::Expiring));
         }
 
         // Earlier releases did not store a binding's servers. The list is then empty until the
