@@ -403,9 +403,11 @@ impl<S: Store> Writer<'_, S> {
         let unconfirmed_merges = device_groups_from(self.store, id)?.unconfirmed_merges;
 
         let mut newest_key = None;
+        let mut former_owners = BTreeSet::new();
         for record in with_merged(self.store, device)? {
             let keys = all_keys_of(self.store, &record, usize::MAX)?;
             newest_key = keys.iter().map(|key| key.escrowed_at).chain(newest_key).max();
+            former_owners.extend(keys.iter().flat_map(|key| key.former_devices.iter().copied()));
             if record.id != id {
                 let name = self.describe_device(record.id)?;
                 self.notes.push(format!("The merged record {name} is deleted too."));
@@ -416,6 +418,13 @@ impl<S: Store> Writer<'_, S> {
                     ));
                 }
             }
+        }
+
+        former_owners.remove(&id);
+        for former_owner in former_owners {
+            let name = self.describe_device(former_owner)?;
+            self.notes
+                .push(format!("A key that a correction has moved from {name} is deleted too."));
         }
 
         let now_ms = StateMeta::load(self.store)?.time.as_millis();

@@ -162,7 +162,14 @@ fn holder_blocker(source: &impl Source, key: &KeyRecord) -> Result<Option<Reject
         // holder that still relies on it, as a reinstalled machine does until it has replaced the
         // key.
         let may_return = holder.state() == DeviceState::Lost && holder.retired.is_none();
-        if may_return || (holder.state() == DeviceState::Active && may_rely_on(&holder, key)) {
+        let is_in_use = holder.state() == DeviceState::Active && may_rely_on(&holder, key);
+
+        // One administrator can move an imported key away from a working computer.
+        let is_former_owner = key.former_devices.contains(&id)
+            && holder.retired.is_none()
+            && !holder.is_replaced_by_merge();
+
+        if may_return || is_in_use || is_former_owner {
             return Ok(Some(Rejection::DeletionKeyInUse(id)));
         }
     }

@@ -456,3 +456,34 @@ fn claimant_with_more_than_64_imported_records_is_named_instead_of_them() {
     rig.enact(CommandBody::EndClaim { claimant: device(2), device: Some(device(1)) });
     assert!(!restrictions(&rig, 1).truncated);
 }
+
+#[test]
+fn key_that_was_moved_from_a_working_computer_is_not_deleted_unnoticed() {
+    let mut rig = Rig::ready();
+    let working = key_9("working", None);
+    let scrapped = key_named("scrapped", 8);
+    import(&mut rig, working.clone());
+    import(&mut rig, scrapped.clone());
+    correct(&mut rig, &key_9("scrapped", None));
+
+    let retire = |device| {
+        let reason = name("scrapped");
+        CommandBody::ChangeDeviceState(StateChange {
+            device,
+            transition: Transition::Retire,
+            reason,
+        })
+    };
+    rig.enact(retire(scrapped.device));
+    let delete = CommandBody::DeleteDevice { device: scrapped.device, reason: name("scrapped") };
+    let refusal = rig.refuse(operator(ROOT), delete.clone());
+    assert_eq!(refusal, Rejection::DeletionKeyInUse(working.device));
+
+    // One administrator can retire that computer too, so the approver is told.
+    rig.enact(retire(working.device));
+    rig.enter_two_person_mode();
+    rig.accept(operator(ROOT), delete);
+    let change = query::pending_changes(rig.store(), 0, 1).unwrap().remove(0);
+    let notes = query::describe_change(rig.store(), &change).unwrap().notes.join("\n");
+    assert!(notes.contains("has moved from") && notes.contains("working"), "{notes}");
+}
