@@ -232,7 +232,13 @@ pub(in crate::query) fn is_withheld(
     key: &KeyRecord,
     excluded_groups: &[GroupName],
 ) -> Result<bool, StoreError> {
-    Ok(restrictions(source, key)?.blocks_self_service(source, excluded_groups)?
+    let restrictions = restrictions(source, key)?;
+
+    // The assignee of an imported key may have been removed from a holder that was not examined.
+    let may_lack_removals = key.is_imported() && restrictions.truncated;
+
+    Ok(may_lack_removals
+        || restrictions.blocks_self_service(source, excluded_groups)?
         || is_device_denied(source, key)?
         || source.device(key.device)?.is_some_and(|device| device.is_shared))
 }

@@ -382,3 +382,16 @@ fn rows_keys_and_assignments_are_limited() {
     let refusal = rig.refuse(operator(ROOT), assign(record(1), "bob", 1));
     assert_eq!(refusal, Rejection::TooManyUserDecisions(limit));
 }
+
+#[test]
+fn assigned_key_is_withheld_if_not_all_its_holders_can_be_examined() {
+    let mut rig = rig();
+    for number in 100..165 {
+        let mut disk = compliance(number, EncryptionState::Encrypted);
+        disk.recovery_keys = [protector(1)].into();
+        rig.accept(agent(number), CommandBody::ReportCompliance(report_of(number, vec![disk])));
+    }
+
+    let request = self_service_request(1, "ann", &[]);
+    assert!(send_with_roles(&mut rig, person("ann"), &[], 1, request).is_err());
+}
