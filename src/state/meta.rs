@@ -146,8 +146,6 @@ impl LostPeriod {
 pub struct ArchivedAudit {
     /// The sequence number and hash of the record.
     pub last: AuditPosition,
-    /// The time of the record.
-    pub time: Timestamp,
 }
 
 /// The status of a restore from a backup: the backup's time, how many of its devices have been in

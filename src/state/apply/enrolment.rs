@@ -195,7 +195,6 @@ impl Batch<'_> {
             certificate: enrol.certificate.clone(),
             token: Some(token.id),
             enrolled_at: now,
-            issued_at: now,
             request_id: context.command.request_id,
             earlier: Vec::new(),
         };
@@ -272,7 +271,6 @@ impl Batch<'_> {
             certificate: renew.certificate.clone(),
             token: old_enrolment.as_ref().and_then(|old| old.token),
             enrolled_at: old_enrolment.map(|old| old.enrolled_at).unwrap_or_default(),
-            issued_at: self.meta.time,
             request_id: context.command.request_id,
             earlier,
         };

@@ -56,7 +56,7 @@ impl Batch<'_> {
         }
         let key = keys::archive_file(archive.file.name.as_str());
         self.txn.put(Table::Controls, &key, crate::codec::encode(&archive.file))?;
-        self.meta.archived = Some(ArchivedAudit { last: archive.last, time: last.time });
+        self.meta.archived = Some(ArchivedAudit { last: archive.last });
 
         let audit_fields = context.command.body.audit_fields();
         self.record(context, AuditAction::AuditArchive, AuditOutcome::Ok, audit_fields);

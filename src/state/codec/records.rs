@@ -91,7 +91,7 @@ keyed! {
     };
     Enrolment[device: DeviceId::from_slice] = Enrolment {
         certificate, request_id, earlier;
-        token: token_id, enrolled_at: enrolled_at_ms, issued_at: issued_at_ms,
+        token: token_id, enrolled_at: enrolled_at_ms,
     };
     Session[number: sequence_from] = Session {
         digest, person, claims, accounts, has_role, certificate, is_unused_link, has_changed_login;

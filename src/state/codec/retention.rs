@@ -29,7 +29,7 @@ keyed! {
 
 message! {
     SettingHistory = SettingHistory { sequences };
-    ArchivedAudit = ArchivedAudit { last; time: time_ms };
+    ArchivedAudit = ArchivedAudit { last };
     AuditArchive = AuditArchive { first, last, file, feeds };
 }
 

@@ -54,8 +54,6 @@ pub struct Enrolment {
     pub token: Option<TokenId>,
     /// The time of the enrolment; zero if the device never enrolled.
     pub enrolled_at: Timestamp,
-    /// The time at which the newest certificate was issued.
-    pub issued_at: Timestamp,
     /// The id of the request that obtained the device's newest certificate, by which a retry is
     /// recognised.
     pub request_id: RequestId,

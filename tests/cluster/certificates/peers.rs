@@ -346,7 +346,6 @@ async fn a_follower_refuses_a_command_that_another_one_forwards_to_it() {
         panic!("{answer:?}");
     };
     assert_eq!(error.kind(), pb::forward_error::Kind::NotLeader);
-    assert_eq!(error.leader_id, leader);
 }
 
 /// The leader verifies the move itself, because an attacker with a copy of a data directory may run

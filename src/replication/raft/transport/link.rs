@@ -164,33 +164,17 @@ impl LeaderLink {
     ) -> Result<Applied, pb::ForwardError> {
         use pb::forward_error::Kind;
 
-        let error = match self.propose_here(command).await {
+        let kind = match self.propose_here(command).await {
             Ok(applied) => return Ok(applied),
-            Err(AttemptError::NotProposed) => {
-                self.forward_error(Kind::NotLeader, "this node does not lead".into())
-            }
-            Err(AttemptError::Unknown) => self.forward_error(Kind::OutcomeUnknown, String::new()),
+            Err(AttemptError::NotProposed) => Kind::NotLeader,
             Err(AttemptError::Final(RaftError::Refused(refusal))) => {
-                let error = self.forward_error(Kind::Refused, refusal.to_string());
                 let (refusal, old_member) = refusal_to_wire(refusal);
-                pb::ForwardError { refusal: refusal.into(), old_member, ..error }
+                let kind = Kind::Refused.into();
+                return Err(pb::ForwardError { kind, refusal: refusal.into(), old_member });
             }
-            Err(AttemptError::Final(error)) => {
-                self.forward_error(Kind::OutcomeUnknown, error.to_string())
-            }
+            Err(AttemptError::Unknown | AttemptError::Final(_)) => Kind::OutcomeUnknown,
         };
-        Err(error)
-    }
-
-    /// Returns an error for a forwarded command, which names the leader that this node knows.
-    fn forward_error(&self, kind: pb::forward_error::Kind, message: String) -> pb::ForwardError {
-        pb::ForwardError {
-            kind: kind.into(),
-            leader_id: self.leader().map_or(0, |leader| leader.id.get()),
-            message,
-            refusal: pb::forward_error::Refusal::Unspecified.into(),
-            old_member: 0,
-        }
+        Err(pb::ForwardError { kind: kind.into(), ..Default::default() })
     }
 
     /// Returns a log position that covers every write acknowledged before this call.

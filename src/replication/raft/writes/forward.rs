@@ -254,7 +254,6 @@ mod tests {
                 kind: pb::forward_error::Kind::Refused.into(),
                 refusal: kind.into(),
                 old_member,
-                ..pb::ForwardError::default()
             };
             let result = Some(pb::forward_response::Result::Error(error));
 

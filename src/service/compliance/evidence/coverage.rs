@@ -111,7 +111,7 @@ mod tests {
         let lost =
             lost.map(|(from, until)| LostPeriod { from: minute(from), until: minute(until) });
         let last = AuditPosition { sequence: 7, hash: [0; 32] };
-        let archived = Some(ArchivedAudit { last, time: minute(3) });
+        let archived = Some(ArchivedAudit { last });
         let meta = StateMeta { lost_periods: lost.into(), archived, ..StateMeta::default() };
         let coverage = Coverage { meta, start: minute(5), has_newer_backup: false };
 

@@ -55,7 +55,6 @@ impl Batch<'_> {
             / DAY_MS;
         let enrolment = Enrolment {
             certificate: renew.certificate.clone(),
-            issued_at: now,
             request_id: context.command.request_id,
             earlier: earlier_certificates(&old_enrolment),
             ..old_enrolment
