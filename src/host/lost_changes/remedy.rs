@@ -167,6 +167,11 @@ impl<'a> Remedy<'a> {
                 Some(AuditCode::KeyReplaced) => {
                     remedy_with("key replaced").required("key", record.protector)
                 }
+                // The key is moved only after the unsealing. Until then, the claim gives it the
+                // restrictions of its new record.
+                Some(_) if details.has(Detail::OtherDevice) => {
+                    run("device register").device().claims().options("--key-id", record.protector)
+                }
                 // An event without a count of keys is not repeated: a comparison changes nothing,
                 // and an amendment is repeated from the one record that covers all its keys.
                 Some(_) if !details.has(Detail::Keys) => return None,

@@ -71,7 +71,9 @@ impl Reversals {
         let reversal = match record.action {
             Enrol | DeviceRegister | GroupAdd => GroupRemove,
             GroupRemove => GroupAdd,
-            UserAssign => UserRemove,
+            // The assignment of a whole device also ends the access of its reported users, which
+            // the removal does not undo. The removal cancels an assignment that is still pending.
+            UserAssign if record.protector.is_some() => UserRemove,
             DeviceFound => DeviceLost,
             HoldLift => HoldPlace,
             Allow => Deny,

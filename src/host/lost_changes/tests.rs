@@ -408,6 +408,51 @@ fn deletion_is_listed_only_if_it_was_not_cancelled_afterwards() {
 }
 
 #[test]
+fn mark_on_the_record_to_which_a_key_was_moved_is_repeated_before_the_unsealing() {
+    let key_of = |host: &str| ImportedKey {
+        host_name: name(host),
+        ..imported(DeviceId::of_name(host), 9, 9)
+    };
+    let with_import = || {
+        let mut rig = backup();
+        rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key_of("old")]));
+        rig
+    };
+
+    let new = DeviceId::of_name("new");
+    let lost = StateChange { device: new, transition: Transition::MarkLost, reason: name("x") };
+    let lines = feed_after(with_import(), |rig| {
+        let keys = vec![key_of("new").amendment(protector(9), DeviceId::of_name("old"))];
+        rig.enact(CommandBody::AmendImports { keys, correct: true });
+        rig.enact(CommandBody::ChangeDeviceState(lost.clone()));
+    });
+
+    let mut restored = with_import();
+    let changes = find(&restored, &[&lines]);
+    let register =
+        format!("holdfast device register {new} --host-name new --key-id {}", protector(9));
+    assert_eq!(commands(&changes).first(), Some(&register.as_str()));
+
+    let registration = Registration {
+        device: new,
+        group: None,
+        certificate: None,
+        firmware_uuid: None,
+        key_ids: [protector(9)].into(),
+        host_name: name("new"),
+    };
+    let register = CommandBody::RegisterDevice(registration);
+    assert_eq!(restored.refuse(operator(ROOT), register.clone()), Rejection::NotRegistrable);
+
+    let restore = CommandBody::Restore { details: note("backup"), state_time: at(1), devices: 1 };
+    for body in [restore, register, CommandBody::ChangeDeviceState(lost)] {
+        restored.accept(operator(ROOT), body);
+    }
+    let key = query::key(restored.store(), protector(9), KeyVersion::IMPORTED).unwrap().unwrap();
+    assert!(key.summary.device_lost.is_some());
+}
+
+#[test]
 fn change_that_could_be_approved_after_its_reversal_is_not_listed() {
     let lines = feed(|rig| {
         rig.accept(node(1), enrol_of(1, 1, 1, 1));
@@ -432,12 +477,16 @@ fn change_that_could_be_approved_after_its_reversal_is_not_listed() {
     });
 
     let listed = commands(&find(&backup(), &[&lines])).join("\n");
-    for reversed in ["add vip", "user add", "cert allow", "mark-found", "lift-hold"] {
+    for reversed in ["add vip", "cert allow", "mark-found", "lift-hold"] {
         assert!(!listed.contains(reversed), "{reversed}: {listed}");
     }
-    for (kept, count) in
-        [("user remove", 1), ("cert deny", 2), ("mark-lost", 1), ("device hold", 1)]
-    {
+    for (kept, count) in [
+        ("user add", 1),
+        ("user remove", 1),
+        ("cert deny", 2),
+        ("mark-lost", 1),
+        ("device hold", 1),
+    ] {
         assert_eq!(listed.matches(kept).count(), count, "{kept}: {listed}");
     }
     assert!(listed.ends_with(&format!("group add berlin {}", device(1))), "{listed}");

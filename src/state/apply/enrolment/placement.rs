@@ -61,7 +61,13 @@ impl Batch<'_> {
         // incomplete.
         let is_fixed = device.firmware().is_some() || self.has_enrolled(id)?;
         let may_adopt = self.meta.restored.is_some() || is_unplaced(&self.txn, id)?;
-        let is_reserved_id = id == DeviceId::SETUP_CHECK || id.is_name_derived();
+
+        // A correction creates the record of a name, but cannot be repeated before the cluster is
+        // unsealed. The record's marks must be back by then.
+        let may_precede_import =
+            new.only_adds_claims() && self.meta.unconfirmed_restore().is_some();
+        let is_reserved_id =
+            id == DeviceId::SETUP_CHECK || (id.is_name_derived() && !may_precede_import);
         let may_register = if new.certificate.is_some() { may_adopt } else { !id.is_assigned() };
         let replaces_firmware = firmware.is_some() && stored_device.is_some() && is_fixed;
         if is_reserved_id || !may_register || replaces_firmware {
