@@ -4,30 +4,59 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    AuditPosition, DeviceId, KeyVersion, NodeId, ProtectorId, verify_chain,
+    AuditPosition, DeviceId, EncryptionState, KeyVersion, NodeId, ProtectorId, verify_chain,
 };
 use holdfast_core::fuzzing::parts;
 
+use super::testing::{
+    ROOT, Rig, agent, agent_ca, compliance, enrol_of, escrow_of, group, issue_for, node, operator,
+    report_of,
+};
 use super::{
-    Digest, Entry, Machine, MemoryStore, Position, StateVersion, Store as _, Table, WriteSet,
+    CommandBody, Digest, Entry, Machine, MemoryStore, Position, StateVersion, Store as _, Table,
+    WriteSet,
 };
 use super::{codec, query};
 
-/// Maximum number of entries or records per input. More would only cost time.
+/// Maximum number of records per input. More would only cost time.
 const MAX_ITEMS: usize = 256;
+/// Maximum number of log entries per input. An instrumented build needs almost a millisecond for
+/// each entry, so long inputs would leave time for only a few thousand attempts.
+pub(super) const MAX_ENTRIES: usize = 3;
 /// The first byte of a membership entry. Any other first byte marks a command.
 pub(super) const MEMBERSHIP: u8 = 0xff;
 /// A tag that no table uses. It marks a record as a command.
 pub(super) const COMMAND: u8 = 0xff;
 
-/// Applies entries in order to an empty state. For any input, the state must match its digest, the
-/// audit hash chain must verify, and the requesting node must be able to decode every response.
+thread_local! {
+    static PREPARED_STATE: Rig = prepared_state();
+}
+
+/// Returns a state with roles, an enrolled device, its key and its report, so that a short input
+/// reaches the rules that need them.
+pub(super) fn prepared_state() -> Rig {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), agent_ca(1, 1));
+    rig.accept(operator(ROOT), issue_for(9, group("berlin", 1)));
+    rig.accept(node(1), enrol_of(9, 1, 1, 1));
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+
+    let report = report_of(1, vec![compliance(1, EncryptionState::Encrypted)]);
+    rig.accept(agent(1), CommandBody::ReportCompliance(report));
+    rig
+}
+
+/// Applies entries in order. An input that begins with a blank entry starts from an empty state,
+/// and any other from the prepared state. For any input, the state must match its digest, the audit
+/// hash chain must verify, and the requesting node must be able to decode every response.
 pub fn entries(bytes: &[u8]) -> bool {
-    let Ok(machine) = Machine::open(Arc::new(MemoryStore::default())) else { return false };
-    let mut machine = machine.with_supported_version(StateVersion::new(u32::MAX));
+    let parts = parts(bytes);
+    let starts_empty = parts.first().is_some_and(|first| first.is_empty());
+    let rig = if starts_empty { Rig::empty() } else { PREPARED_STATE.with(Rig::fork) };
+    let mut machine = rig.machine.with_supported_version(StateVersion::new(u32::MAX));
 
     let mut any_accepted = false;
-    for part in parts(bytes).into_iter().take(MAX_ITEMS) {
+    for part in parts.into_iter().take(MAX_ENTRIES) {
         let entry = match part.split_first() {
             None => Entry::Blank,
             Some((&MEMBERSHIP, rest)) => Entry::Membership {

@@ -7,7 +7,7 @@ use holdfast_core::fuzzing::{Seed, join};
 use holdfast_core::testing::survives;
 
 use super::access::oidc::person;
-use crate::fuzzing::{COMMAND, MEMBERSHIP};
+use crate::fuzzing::{COMMAND, MAX_ENTRIES, MEMBERSHIP, entries, prepared_state};
 use crate::testing::*;
 use crate::*;
 
@@ -304,10 +304,37 @@ pub(crate) fn fuzzing_seeds() -> Vec<Seed> {
         records.extend([vec![COMMAND], codec::encode_command(&command).to_vec()]);
     }
 
-    vec![
+    let mut seeds = vec![
         ("log_entries", "bootstrap".to_owned(), join(&log[..3])),
-        ("log_entries", "everything".to_owned(), join(&log)),
         ("state_records", "everything".to_owned(), join(&records)),
         ("state_records", "nothing".to_owned(), join([[0; 0]])),
-    ]
+    ];
+    seeds.extend(command_seeds());
+    seeds
+}
+
+/// Returns seeds of a few consecutive commands each, which start from the prepared state.
+fn command_seeds() -> Vec<Seed> {
+    let now = prepared_state().now;
+    let mut log = Vec::new();
+    for (number, command) in (1..).zip(commands()) {
+        let command = Command {
+            actor: permitted_actor(&command.body),
+            certificate: None,
+            request_id: request(number),
+            time: at(now + number),
+            ..command
+        };
+        log.push(codec::encode_command(&command).to_vec());
+    }
+
+    let mut seeds = Vec::new();
+    for (number, group) in (1..).zip(log.chunks(MAX_ENTRIES)) {
+        // The corpus tests require that each seed has an accepted entry.
+        let seed = join(group);
+        if entries(&seed) {
+            seeds.push(("log_entries", format!("commands-{number:02}"), seed));
+        }
+    }
+    seeds
 }
