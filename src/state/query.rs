@@ -1,5 +1,9 @@
 //! Read-only queries of the state, for services and reports. A query sees the last commit of the
 //! given store. It performs no authorisation: that is the caller's responsibility.
+//!
+//! A public query takes a [`Store`]. The state machine needs many of the same queries on its open
+//! transaction, so they also have a crate-private form that takes any `Source`. Where both exist,
+//! the name of the private form ends with `_from`.
 
 mod access;
 mod audit;
@@ -325,22 +329,29 @@ pub fn key(
     }))
 }
 
+/// Returns one version of a key. As in a request, [`KeyVersion::NONE`] selects the newest version.
 pub(super) fn key_record(
     source: &impl Source,
     protector: ProtectorId,
     version: KeyVersion,
 ) -> Result<Option<KeyRecord>, StoreError> {
     if version == KeyVersion::NONE {
-        // Find the newest version. Versions are stored in descending order, so the foreign keys,
-        // which have the highest numbers, come first. A foreign key never counts as the newest, so
-        // the scan starts just below their range.
-        let version = KeyVersion::new(KeyVersion::FOREIGN.start - 1);
-        let start = keys::key(KeyRef { protector, version });
-        let newest = source.range(Table::Keys, protector.as_bytes(), &start, 1)?;
-        Ok(decode_records(Table::Keys, &newest)?.pop())
-    } else {
-        read_record(source, Table::Keys, &keys::key(KeyRef { protector, version }))
+        return newest_key_record(source, protector);
     }
+    read_record(source, Table::Keys, &keys::key(KeyRef { protector, version }))
+}
+
+/// Returns the newest version of a key, which is never a foreign key.
+pub(super) fn newest_key_record(
+    source: &impl Source,
+    protector: ProtectorId,
+) -> Result<Option<KeyRecord>, StoreError> {
+    // Versions are stored in descending order, so the foreign keys, which have the highest numbers,
+    // come first. The scan starts just below their range.
+    let version = KeyVersion::new(KeyVersion::FOREIGN.start - 1);
+    let start = keys::key(KeyRef { protector, version });
+    let newest = source.range(Table::Keys, protector.as_bytes(), &start, 1)?;
+    Ok(decode_records(Table::Keys, &newest)?.pop())
 }
 
 /// Returns the device of a key. A key without a device is corruption.

@@ -262,6 +262,11 @@ impl Device {
         FirmwareUuid::new(id).unless_placeholder()
     }
 
+    /// Returns true if an agent has ever called for this record, which is not so for an import.
+    pub fn has_agent(&self) -> bool {
+        self.last_contact != Timestamp::default()
+    }
+
     /// Returns true if the record is merged into another one and has not checked in since. Lists
     /// and reports omit such a record, but a merge never hides a machine that is still running.
     pub fn is_replaced_by_merge(&self) -> bool {

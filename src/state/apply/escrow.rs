@@ -193,7 +193,7 @@ impl Batch<'_> {
         // Write the audit record before the key, because the key record stores the audit record's
         // position.
         let is_own = imported_by.is_none();
-        let has_checked_in = device.last_contact != Timestamp::default();
+        let has_checked_in = device.has_agent();
         let describes =
             (is_own || !has_checked_in) && !self.may_be_other_machine(context, &device)?;
         let renames = !escrow.host_name.is_empty() && describes;

@@ -65,7 +65,7 @@ impl Device {
             DeviceState::Merged
         } else if self.retired.is_some() {
             DeviceState::Retired
-        } else if self.last_contact == Timestamp::default() {
+        } else if !self.has_agent() {
             DeviceState::Unmanaged
         } else {
             DeviceState::Active

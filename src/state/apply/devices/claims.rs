@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{AuditCode, DeviceId, KeyVersion, Right};
+use holdfast_core::domain::{AuditCode, DeviceId, Right};
 
 use crate::apply::{Batch, Context, RuleResult};
-use crate::query::{claimed_keys, claims_from, key_record, users_and_removals};
+use crate::query::{claimed_keys, claims_from, newest_key_record, users_and_removals};
 use crate::records::{Claim, Device, DeviceClaims, keys};
 use crate::{
     Accepted, CommandBody, Registration, Rejection, ReportCompliance, StoreError, Table, codec,
@@ -74,7 +74,7 @@ impl Batch<'_> {
                 break;
             }
             // A key that the device has escrowed stays on its record, and needs no claim.
-            let stored = key_record(&self.txn, *id, KeyVersion::NONE)?;
+            let stored = newest_key_record(&self.txn, *id)?;
             if stored.is_none_or(|key| key.device != device || key.is_imported()) {
                 claims.keep_reported(Claim::key(*id));
             }

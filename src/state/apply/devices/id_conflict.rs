@@ -11,7 +11,7 @@ use holdfast_core::domain::{
 use crate::apply::audit::fields::cause;
 use crate::apply::{Batch, Context};
 use crate::bounds::CONFLICT_DAYS;
-use crate::query::key_record;
+use crate::query::newest_key_record;
 use crate::records::{Device, KeyRef, RunKey, record_run, record_run_key};
 use crate::{ReportCompliance, StoreError};
 
@@ -43,7 +43,7 @@ impl Batch<'_> {
     ) -> Result<Option<KeyRef>, StoreError> {
         let mut keys = Vec::new();
         for id in &listed_volume.recovery_keys {
-            if let Some(key) = key_record(&self.txn, *id, KeyVersion::NONE)?
+            if let Some(key) = newest_key_record(&self.txn, *id)?
                 && key.device == device.id
                 && key.volume == listed_volume.volume
                 && key.at.version != KeyVersion::IMPORTED

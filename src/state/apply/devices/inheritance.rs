@@ -11,13 +11,13 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, FirmwareUuid, KeyVersion,
+    AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, FirmwareUuid,
     ProtectorId, Right, VolumeId, VolumeKind, limits::MAX_RELATED_DEVICES,
 };
 
 use crate::apply::audit::fields::{AuditFields, cause};
 use crate::apply::{Batch, Context, RuleResult};
-use crate::query::{Source as _, claimants, is_cloned, key_record, volume_holders};
+use crate::query::{Source as _, claimants, is_cloned, newest_key_record, volume_holders};
 use crate::records::{Claim, Device, Extent, Inheritance, MarkKind, keys};
 use crate::{Accepted, Rejection, ReportCompliance, StoreError, Table, codec};
 
@@ -188,7 +188,7 @@ impl Batch<'_> {
         volume: VolumeId,
         key: ProtectorId,
     ) -> Result<(), StoreError> {
-        if let Some(key) = key_record(&self.txn, key, KeyVersion::NONE)?
+        if let Some(key) = newest_key_record(&self.txn, key)?
             && key.device != device
             && key.volume == volume
             && self.device(key.device)?.is_some_and(|owner| key.is_newest(&owner))

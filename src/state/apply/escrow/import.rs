@@ -163,7 +163,7 @@ impl Batch<'_> {
     ) -> RuleResult<()> {
         let id = key.imported_as().unwrap_or(key.device);
         if let Some(device) = self.device(id)?
-            && device.last_contact == Timestamp::default()
+            && !device.has_agent()
         {
             let mut device = self.take_device(device);
             edit(&mut device);

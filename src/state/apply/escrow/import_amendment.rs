@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    AuditAction, AuditCode, AuditOutcome, Detail, DeviceId, KeyVersion, ProtectorId, Right,
-    Timestamp, limits,
+    AuditAction, AuditCode, AuditOutcome, Detail, DeviceId, KeyVersion, ProtectorId, Right, limits,
 };
 
 use crate::apply::audit::fields::{AuditFields, event};
@@ -231,7 +230,7 @@ impl Batch<'_> {
         if let Some(device) = self.device(id)?
             && imports.is_empty()
             && id.is_name_derived()
-            && device.last_contact == Timestamp::default()
+            && !device.has_agent()
             && device.volumes.is_empty()
             && device.merged_into.is_none()
             && device.merged_from.is_empty()

@@ -4,10 +4,10 @@
 //! gives no access. A device that has stopped reporting is still considered in use, because the
 //! second operating system of a computer may be started only once a year.
 
-use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, VolumeKind};
+use holdfast_core::domain::{DeviceId, ProtectorId, VolumeKind};
 
 use crate::apply::Batch;
-use crate::query::{deleted_key_from, key_record};
+use crate::query::{deleted_key_from, newest_key_record};
 use crate::records::{Device, DeviceState};
 use crate::{ReportCompliance, StoreError};
 
@@ -33,7 +33,7 @@ impl Batch<'_> {
         let mut other_systems = Vec::new();
         for volume in report.volumes.iter().filter(|volume| volume.verified_key.is_none()) {
             for id in &volume.recovery_keys {
-                let Some(key) = key_record(&self.txn, *id, KeyVersion::NONE)? else {
+                let Some(key) = newest_key_record(&self.txn, *id)? else {
                     if deleted_key_from(&self.txn, *id)?.is_some() {
                         listed.replaceable.push(*id);
                     }

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_core::domain::{
-    AuditAction, AuditOutcome, AuditPosition, AuditRecord, CompliancePolicy, DeviceId, KeyVersion,
-    ProtectorId, Timestamp, VolumeId, limits,
+    AuditAction, AuditOutcome, AuditPosition, AuditRecord, CompliancePolicy, DeviceId, ProtectorId,
+    Timestamp, VolumeId, limits,
 };
 
 use crate::query::devices::names::{SimilarRecord, similar_records};
 use crate::query::escrow::holders::claimed_ids;
 use crate::query::{
     DeviceEvaluation, SCAN_RECORDS, SearchResults, UnlockOverview, all_keys_of, audit_records,
-    audit_span, device_from, device_restrictions, foreign_copies, held_keys, key_record,
-    merge_family, referenced_key, summary_of, unlock_overview,
+    audit_span, device_from, device_restrictions, foreign_copies, held_keys, merge_family,
+    newest_key_record, referenced_key, summary_of, unlock_overview,
 };
 use crate::records::{Device, KeyRecord, KeyRef, Mark};
 use crate::{KeySummary, StateMeta, Store, StoreError, Table};
@@ -147,7 +147,7 @@ pub fn device_evidence(
     let mut listed_keys = BTreeMap::new();
     for protector in device.listed_key_ids() {
         let copy = foreign_copies(store, protector)?.into_iter().find(|key| key.device == id);
-        let newest = key_record(store, protector, KeyVersion::NONE)?;
+        let newest = newest_key_record(store, protector)?;
         if let Some(key) = copy.or(newest) {
             listed_keys.insert(protector, key.at);
         }

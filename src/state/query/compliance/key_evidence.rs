@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    DAY_MS, DeviceId, EncryptionState, IndexedNote, KeyEvidence, KeyVersion, MAX_UNVERIFIED_DAYS,
-    Timestamp, VolumePosture,
+    DAY_MS, DeviceId, EncryptionState, IndexedNote, KeyEvidence, MAX_UNVERIFIED_DAYS, Timestamp,
+    VolumePosture,
 };
 
-use crate::query::{device_from, key_record};
+use crate::query::{device_from, key_record, newest_key_record};
 use crate::records::{Device, KeyRecord, KeyRef, Volume};
 use crate::{Store, StoreError};
 
@@ -105,7 +105,7 @@ fn assess_listed_keys(
 
     let mut best = KeyEvidence::None;
     for id in &report.recovery_keys {
-        let Some(key) = key_record(store, *id, KeyVersion::NONE)? else { continue };
+        let Some(key) = newest_key_record(store, *id)? else { continue };
         // An imported key counts even if its volume id differs, because the source of the import
         // may know the volume by another id.
         if key.volume == volume.id || key.device == reporter || key.is_imported() {

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    DeviceId, DeviceScope, KeyVersion, ProtectorId, SearchTerm, Timestamp, User, limits,
+    DeviceId, DeviceScope, KeyVersion, ProtectorId, SearchTerm, User, limits,
 };
 
 use super::links::Related;
@@ -250,7 +250,7 @@ fn newest_imports(source: &impl Source, device: DeviceId) -> Result<Vec<KeyRecor
 /// Returns true if an agent uses the record, or a record that is merged with it.
 fn is_enrolled(source: &impl Source, device: DeviceId) -> Result<bool, StoreError> {
     for record in merge_family(source, device)? {
-        let has_contact = record.last_contact != Timestamp::default();
+        let has_contact = record.has_agent();
         if has_contact || enrolment_from(source, record.id)?.is_some() {
             return Ok(true);
         }

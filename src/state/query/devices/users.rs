@@ -107,7 +107,7 @@ pub fn device_users(
 
     // Being a user of a device gives access only to the keys that its agent escrows, so it gives
     // nothing on a device without an agent.
-    let has_agent = record.last_contact != Timestamp::default();
+    let has_agent = record.has_agent();
     let entitled_users: Vec<_> = users.with_self_service(selection, now).collect();
 
     let mut summaries = Vec::new();

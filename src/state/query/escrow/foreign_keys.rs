@@ -8,8 +8,8 @@
 use holdfast_core::domain::{DeviceScope, KeyVersion, ProtectorId, VolumeId};
 
 use crate::query::{
-    SCAN_RECORDS, Source, decode_records, is_in_scope, key_record, key_successor, referenced_key,
-    summary_of,
+    SCAN_RECORDS, Source, decode_records, is_in_scope, key_record, key_successor,
+    newest_key_record, referenced_key, summary_of,
 };
 use crate::records::{Device, KeyRecord, KeyRef, keys};
 use crate::{KeySummary, StoreError, Table};
@@ -47,7 +47,7 @@ pub(crate) fn owning_key(
     let first = decode_records::<KeyRecord>(Table::Keys, &records)?.pop().filter(is_escrowed);
 
     if first.as_ref().is_some_and(|key| key.at.version.is_foreign()) {
-        return Ok(key_record(source, id, KeyVersion::NONE)?.filter(is_escrowed).or(first));
+        return Ok(newest_key_record(source, id)?.filter(is_escrowed).or(first));
     }
     Ok(first)
 }

@@ -182,7 +182,7 @@ fn computer_differences(
 ) -> Result<Vec<ImportDifference>, StoreError> {
     let holder = device_of_key(source, key)?;
     let record = device_from(source, key.imported_as().unwrap_or(key.device))?
-        .filter(|device| device.last_contact == Timestamp::default());
+        .filter(|device| !device.has_agent());
     let serial = record.as_ref().map_or("", |device| device.serial_number.as_str());
     let old_name = split_host_name(&key.host_name);
 

@@ -4,7 +4,7 @@ use holdfast_core::domain::{DeviceId, DeviceScope, KeyVersion, ProtectorId, Volu
 
 use crate::query::{
     SCAN_RECORDS, Source, deleted_key_from, device_from, is_in_scope, key_record, key_successor,
-    read_record, referenced_key, summary_of,
+    newest_key_record, read_record, referenced_key, summary_of,
 };
 use crate::records::{Device, KeyRef, Syncs, keys, moves_imports};
 use crate::{KeySummary, Store, StoreError, SyncStatus, Table};
@@ -121,7 +121,7 @@ pub fn missing_imports(
             continue;
         }
 
-        if key_record(store, id, KeyVersion::NONE)?.is_some() {
+        if newest_key_record(store, id)?.is_some() {
             missing.escrowed.push(id);
         } else {
             missing.unknown.push(id);

@@ -10,8 +10,8 @@ use crate::query::devices::links::Related;
 use crate::query::escrow::ownership::{claimants, is_device_denied, users_under};
 use crate::query::{
     BootLayout, DeviceCache, SCAN_RECORDS, Source, assigned_users, claims_from, device_from,
-    imported_key_of, key_record, referenced_key, restrictions, setting_from, summary_of,
-    trusted_user_domains_from, users_and_removals,
+    imported_key_of, key_record, newest_key_record, referenced_key, restrictions, setting_from,
+    summary_of, trusted_user_domains_from, users_and_removals,
 };
 use crate::records::{Claim, Device, DeviceUsers, KeyRecord, KeyRef};
 use crate::{KeySummary, StateMeta, Store, StoreError};
@@ -186,7 +186,7 @@ impl<'a> SelfServiceUser<'a> {
         source: &impl Source,
         id: ProtectorId,
     ) -> Result<Option<KeyRecord>, StoreError> {
-        let Some(newest) = key_record(source, id, KeyVersion::NONE)? else { return Ok(None) };
+        let Some(newest) = newest_key_record(source, id)? else { return Ok(None) };
         if let Some(imported) = key_record(source, id, KeyVersion::IMPORTED)?
             && self.find_entitling_account(source, &imported)?.is_some()
             && (newest.device != imported.device
