@@ -43,7 +43,8 @@ pub(super) fn read(
         let cells: Vec<_> = record.iter().map(|cell| Zeroizing::new(decode(cell))).collect();
         let texts: Vec<&str> = cells.iter().map(|cell| cell.as_str()).collect();
         let has_record = texts.iter().any(|cell| is_record(cell));
-        let is_comment = matches!(texts.as_slice(), [only] if is_blank_or_comment(only.trim()));
+        let first = texts.first().map_or("", |cell| cell.trim());
+        let is_comment = texts.len() == 1 && is_blank_or_comment(first);
         if is_comment || texts.iter().all(|cell| is_rule(cell)) {
             continue;
         }

@@ -170,7 +170,7 @@ impl<'a> Remedy<'a> {
                 // The key is moved only after the unsealing. Until then, the claim gives it the
                 // restrictions of its new record.
                 Some(_) if details.has(Detail::OtherDevice) => {
-                    run("device register").device().claims().options("--key-id", record.protector)
+                    remedy_with("device register").device().claims().options("--key-id", record.protector)
                 }
                 // An event without a count of keys is not repeated: a comparison changes nothing,
                 // and an amendment is repeated from the one record that covers all its keys.

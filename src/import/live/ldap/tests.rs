@@ -78,7 +78,11 @@ async fn import(login: &str, answer: Vec<Vec<u8>>) -> Imported {
     let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let certificate = generated.cert.der().clone();
     let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
-    let config = rustls::ServerConfig::builder().with_no_client_auth();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
     let config = config.with_single_cert(vec![certificate.clone()], key.into()).unwrap();
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
