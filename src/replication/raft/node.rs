@@ -142,7 +142,7 @@ impl Node {
 
             #[cfg(feature = "inject-bugs")]
             if let Some(applied) =
-                super::writes::premature_ack::answer(&self.0.link, &command).await
+                super::writes::premature_ack::answer(&self.inner.link, &command).await
             {
                 return Ok(applied);
             }
