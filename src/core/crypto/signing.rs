@@ -320,7 +320,7 @@ fn chain_digest(chain: &[impl AsRef<[u8]>], purpose: Purpose) -> [u8; 32] {
     hash.update([u8::from(purpose == Purpose::EscrowSigner)]);
     for der in chain {
         let der = der.as_ref();
-        hash.update(u64::try_from(der.len()).unwrap_or(u64::MAX).to_be_bytes());
+        hash.update((der.len() as u64).to_be_bytes());
         hash.update(der);
     }
     hash.finalize().into()

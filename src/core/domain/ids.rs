@@ -325,6 +325,12 @@ impl Timestamp {
         self.0
     }
 
+    /// Returns true unless the time is zero, which is how stored records and messages encode an
+    /// absent time.
+    pub const fn is_set(self) -> bool {
+        self.0 != 0
+    }
+
     /// Returns the time that is `days` days later.
     pub const fn plus_days(self, days: u32) -> Self {
         Self(self.0.saturating_add(days as u64 * DAY_MS))

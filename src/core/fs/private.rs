@@ -88,7 +88,7 @@ pub fn read_secret(input: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing
         }
     }
 
-    if u64::try_from(secret.len()).unwrap_or(u64::MAX) > max_bytes {
+    if secret.len() as u64 > max_bytes {
         let problem = format!("it has more than {max_bytes} bytes");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, problem));
     }

@@ -290,7 +290,6 @@ impl SettingDefinition {
 
     /// Returns the part of the name before the dot, such as `oidc`.
     pub fn section(&self) -> &'static str {
-        // The fallback is unreachable, because `split` yields at least one item.
-        self.name.split('.').next().unwrap_or_default()
+        self.name.split_once('.').map_or(self.name, |(section, _)| section)
     }
 }

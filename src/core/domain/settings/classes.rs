@@ -176,10 +176,9 @@ impl Settings {
             None => parts.extend(self.table("mail.addresses").into_values()),
         }
 
-        let hash = Sha256::digest(parts.join("\0"));
-
-        // The fallback is unreachable, because the hash has 32 bytes and only 8 are needed.
-        hash.first_chunk().copied().map_or(0, u64::from_be_bytes)
+        let hash: [u8; 32] = Sha256::digest(parts.join("\0")).into();
+        let [a, b, c, d, e, f, g, h, ..] = hash;
+        u64::from_be_bytes([a, b, c, d, e, f, g, h])
     }
 
     /// Returns whether people can log in with an OIDC provider or with Active Directory.
