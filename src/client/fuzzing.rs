@@ -35,7 +35,7 @@ pub(crate) fn audit_export(bytes: &[u8]) -> bool {
     let verified = verify_export(bytes, &[]);
 
     if let Ok(partial) = &partial {
-        let length = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+        let length = bytes.len() as u64;
         assert!(partial.length <= length, "{} of {length} bytes are good", partial.length);
     }
     if let Err(error) = &verified {

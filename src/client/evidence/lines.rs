@@ -58,7 +58,7 @@ impl<R: BufRead> Lines<R> {
             return Ok(None);
         }
 
-        let length = u64::try_from(length).unwrap_or(u64::MAX);
+        let length = length as u64;
         self.number = self.number.saturating_add(1);
 
         // The first line may start with a byte order mark, which is removed.

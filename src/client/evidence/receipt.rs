@@ -120,7 +120,7 @@ impl ReceiptExpectations {
     /// which an agent keeps until it has the receipt.
     pub fn of_request(reader: impl Read) -> Result<Self, EvidenceError> {
         const WHAT: &str = "sealed escrow request";
-        let max_bytes = u64::try_from(limits::MAX_MESSAGE_BYTES).unwrap_or(u64::MAX);
+        let max_bytes = limits::MAX_MESSAGE_BYTES as u64;
         let bytes = read_bounded(reader, WHAT, max_bytes)?;
         let request = v1::EscrowRecoveryKeyRequest::decode(bytes.as_slice())
             .map_err(|error| EvidenceError::Malformed { kind: WHAT, fault: error.to_string() })?;
