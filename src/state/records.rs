@@ -264,7 +264,7 @@ impl Device {
 
     /// Returns true if an agent has ever called for this record, which is not so for an import.
     pub fn has_agent(&self) -> bool {
-        self.last_contact != Timestamp::default()
+        self.last_contact.is_set()
     }
 
     /// Returns true if the record is merged into another one and has not checked in since. Lists

@@ -293,7 +293,7 @@ impl Batch<'_> {
     /// Returns true if the device's record comes from an enrolment with a token.
     pub(super) fn has_enrolled(&self, device: DeviceId) -> Result<bool, StoreError> {
         Ok(enrolment_from(&self.txn, device)?
-            .is_some_and(|enrolment| enrolment.enrolled_at != Timestamp::default()))
+            .is_some_and(|enrolment| enrolment.enrolled_at.is_set()))
     }
 
     /// Rejects any command of an agent whose device record may belong to another machine. That is

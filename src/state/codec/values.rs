@@ -142,7 +142,7 @@ by_hand! {
     }
     usize = u64 {
         // `usize` has at most 64 bits on every platform that Rust supports.
-        to |count| u64::try_from(*count).unwrap_or(u64::MAX),
+        to |count| *count as u64,
         from |count, field| {
             Ok(Self::try_from(count).map_err(|_| FieldError::new(field, "is too large"))?)
         },

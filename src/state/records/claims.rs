@@ -136,8 +136,8 @@ impl Claim {
     /// Returns the index hash under which a search finds the devices that have this host name or
     /// serial number. It ignores case, and everything from the first dot on.
     pub(crate) fn search(text: &str) -> Self {
-        // The fallback is unreachable, because `split` always yields at least one part.
-        Self::new(b"find", lower_case(text.split('.').next().unwrap_or_default()).as_bytes())
+        let first_label = text.split_once('.').map_or(text, |(first, _)| first);
+        Self::new(b"find", lower_case(first_label).as_bytes())
     }
 
     fn new(kind: &[u8; 4], value: &[u8]) -> Self {

@@ -98,8 +98,7 @@ impl KnownLogin {
         let wanted_name = name.to_lowercase();
         let shown_name = self.display_name.as_str().to_lowercase();
 
-        // The fallback is unreachable, because `split` always yields at least one part.
-        let without_domain = account.split('@').next().unwrap_or_default();
+        let without_domain = account.split_once('@').map_or(account, |(name, _)| name);
 
         [account, without_domain, &shown_name]
             .iter()

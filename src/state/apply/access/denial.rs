@@ -228,7 +228,7 @@ impl Batch<'_> {
         // lost devices do not outnumber the excess.
         let limit = usize::try_from(limits::MAX_DENIALS).unwrap_or(usize::MAX);
         let lost_devices = self.count_marked(MarkKind::Lost, limit)?;
-        Ok(u64::try_from(lost_devices).is_ok_and(|lost_devices| lost_devices <= excess))
+        Ok(lost_devices as u64 <= excess)
     }
 
     /// Checks that denying `node` leaves a quorum: only one member may be denied at a time, and

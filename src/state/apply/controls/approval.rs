@@ -319,8 +319,7 @@ impl Batch<'_> {
             .filter(|approval| approval.requester == *requester && approval.is_open(now))
             .count();
         if open_count >= limits::MAX_REQUESTER_APPROVALS {
-            let count = u64::try_from(open_count).unwrap_or(u64::MAX);
-            return Err(Rejection::TooManyApprovals(count).into());
+            return Err(Rejection::TooManyApprovals(open_count as u64).into());
         }
 
         if self.meta.approvals_kept < limits::MAX_APPROVALS {
@@ -330,8 +329,7 @@ impl Batch<'_> {
         let (open_approvals, closed_approvals): (Vec<_>, Vec<_>) =
             approvals.into_iter().partition(|approval| approval.is_open(now));
         if closed_approvals.is_empty() {
-            let count = u64::try_from(open_approvals.len()).unwrap_or(u64::MAX);
-            return Err(Rejection::TooManyApprovals(count).into());
+            return Err(Rejection::TooManyApprovals(open_approvals.len() as u64).into());
         }
 
         for approval in closed_approvals {

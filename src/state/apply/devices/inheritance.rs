@@ -120,6 +120,11 @@ impl Batch<'_> {
             holders if holders.len() > MAX_RELATED_DEVICES => cause(AuditCode::TooManyHolders),
             holders => AuditDetails::of(Detail::Devices, holders.len()),
         };
+
+        // Above the limit, the holders that were read may be only some of them, and storing those
+        // would silently drop the restrictions of the others. An empty set stands for "too many":
+        // the search for related devices then reports its result as truncated. No holder is marked
+        // as moved either.
         let holders: BTreeSet<_> = if earlier_holders.len() > MAX_RELATED_DEVICES {
             BTreeSet::new()
         } else {
@@ -258,6 +263,15 @@ impl Batch<'_> {
         Ok(())
     }
 
+    /// Returns true if a device has an inheritance of either extent through a volume.
+    fn has_inheritance(&mut self, device: DeviceId, volume: VolumeId) -> Result<bool, StoreError> {
+        let mut get =
+            |extent| self.txn.get(Table::Inheritances, &keys::inheritance(device, extent, volume));
+        let whole_device = get(Extent::Device)?;
+        let volume_only = get(Extent::Volume)?;
+        Ok(whole_device.is_some() || volume_only.is_some())
+    }
+
     fn remove_inheritance(&mut self, device: DeviceId, volume: VolumeId) -> Result<(), StoreError> {
         for extent in Extent::ALL {
             self.txn.remove(Table::Inheritances, &keys::inheritance(device, extent, volume))?;
@@ -289,24 +303,20 @@ impl Batch<'_> {
             return Ok(accepted);
         }
 
-        let mut inherits = false;
-        if let Some(device) = device {
+        let inherits = if let Some(device) = device {
             self.managed_device(context, device)?;
-            for extent in Extent::ALL {
-                let key = keys::inheritance(device, extent, volume);
-                if self.txn.get(Table::Inheritances, &key)?.is_some() {
-                    inherits = true;
-                }
-            }
-        } else if self.authorize(context, Right::ManageDevices)?.scope.is_limited() {
-            return Err(Rejection::OutsideGroups.into());
+            self.has_inheritance(device, volume)?
         } else {
+            if self.authorize(context, Right::ManageDevices)?.scope.is_limited() {
+                return Err(Rejection::OutsideGroups.into());
+            }
+
             // Inheritance needs at least two holders, so reading two entries of each index is
             // enough.
             let devices = volume_holders(&self.txn, volume.as_bytes(), 2)?;
             let importers = claimants(&self.txn, Claim::import_of_volume(volume), 2)?;
-            inherits = devices.len() + importers.len() > 1;
-        }
+            devices.len() + importers.len() > 1
+        };
 
         // A restore may have lost the inheritance. The administrator must be able to repeat this
         // command before the device reports the volume again.

@@ -284,8 +284,8 @@ impl Batch<'_> {
         users: impl IntoIterator<Item = &'u User>,
         host_name: &Text,
     ) -> Result<(), StoreError> {
-        // The fallback is unreachable, because `split` always yields at least one part.
-        let short_name = host_name.as_str().split('.').next().unwrap_or_default();
+        let host_name = host_name.as_str();
+        let short_name = host_name.split_once('.').map_or(host_name, |(first, _)| first);
         let computer_names =
             [".", short_name, short_name.get(..NETBIOS_NAME_BYTES).unwrap_or(short_name)];
 

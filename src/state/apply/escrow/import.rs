@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_core::domain::{
-    AuditCode, DeviceId, Grantee, KeyVersion, ProtectorId, Right, Text, Timestamp, VolumeId,
-    limits, sealed_digest,
+    AuditCode, DeviceId, Grantee, KeyVersion, ProtectorId, Right, Text, VolumeId, limits,
+    sealed_digest,
 };
 
 use super::rotation::rotate_disclosed_key;
@@ -76,7 +76,7 @@ impl Batch<'_> {
 
         let key_ref = KeyRef { protector: imported.protector, version: KeyVersion::IMPORTED };
         let now = self.meta.time;
-        let created = Some(imported.created).filter(|created| *created != Timestamp::default());
+        let created = Some(imported.created).filter(|created| created.is_set());
         let escrowed_at = created.map_or(now, |created| created.min(now));
         let mut key = KeyRecord {
             at: key_ref,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Actor, Grantee, Role, SettingGroup, Timestamp};
+use holdfast_core::domain::{Actor, Grantee, Role, SettingGroup};
 
 use super::backups::backups_from;
 use crate::query::access::credentials::{CredentialFilter, credentials};
@@ -109,7 +109,7 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
         },
         has_colleague: has_two_people(store, &administrators)?,
         has_stored_key: meta.keys_deleted > 0 || !store.scan(Table::Keys, &[], &[], 1)?.is_empty(),
-        is_rehearsed: meta.rehearsed_at != Timestamp::default(),
+        is_rehearsed: meta.rehearsed_at.is_set(),
     })
 }
 

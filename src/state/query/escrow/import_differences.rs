@@ -79,7 +79,7 @@ pub(crate) fn differences_from(
     // time zones. A time in the future is ignored, because it would not be stored unchanged.
     let is_same_time =
         stored_time.is_some_and(|time| time.as_millis().abs_diff(new.created.as_millis()) < DAY_MS);
-    if new.created != Timestamp::default() && new.created <= now && !is_same_time {
+    if new.created.is_set() && new.created <= now && !is_same_time {
         let stored = stored_time.map(Timestamp::date);
         differences.push(difference(ImportField::Time, stored, new.created.date()));
     }
