@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{DeviceId, Timestamp, may_be_same_domain};
+use holdfast_core::domain::{DeviceId, may_be_same_domain};
 
 use super::Fleet;
 use super::row::Entry;
@@ -44,7 +44,7 @@ impl Fleet {
         for row in iter_rows().filter(|row| is_imported_by_name(*row)) {
             by_name.entry(short_name(row)).or_default().imported.push(row);
         }
-        let has_reported = |row: &Entry<'_>| row.last_contact != Timestamp::default();
+        let has_reported = |row: &Entry<'_>| row.last_contact.is_set();
         for row in iter_rows().filter(has_reported) {
             if let Some(devices) = by_name.get_mut(&short_name(row)) {
                 devices.reporting.push(row);
@@ -98,7 +98,7 @@ impl SameNameDevices<'_> {
 
 /// Returns true if a device was imported, is known only by its name, and has not been merged.
 fn is_imported_by_name(row: Entry<'_>) -> bool {
-    row.last_contact == Timestamp::default()
+    !row.last_contact.is_set()
         && row.state != DeviceState::Merged
         && row.id.is_name_derived()
         && !row.host_name().is_empty()
@@ -137,6 +137,7 @@ mod tests {
     use super::super::pool::DeviceAttributes;
     use super::super::row::Row;
     use super::*;
+    use holdfast_core::domain::Timestamp;
     use holdfast_state::MemoryStore;
 
     #[test]

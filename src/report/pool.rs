@@ -140,9 +140,7 @@ impl Pool {
             let longest = begin.saturating_add(number(SEARCH_CHUNK_BYTES));
             let count = texts.partition_point(|text| text.start < longest).max(1);
 
-            // The split cannot fail, because `texts` is not empty and `count` is at most its
-            // length.
-            let (chunk, later) = texts.split_at_checked(count).unwrap_or((texts, &[]));
+            let (chunk, later) = texts.split_at(count);
             let end = later.first().map_or(self.text.len(), |text| text.start as usize);
 
             // Step 0 always counts as due, so this yields once per chunk.

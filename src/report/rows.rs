@@ -160,8 +160,7 @@ impl Rows {
             let position =
                 rest.partition_point(|other| self.compare(Order::Name, *other, slot).is_lt());
 
-            // The split cannot fail, because a partition point is at most the slice's length.
-            let (earlier, later) = rest.split_at_checked(position).unwrap_or((rest, &[]));
+            let (earlier, later) = rest.split_at(position);
             merged.extend_from_slice(earlier);
             merged.push(slot);
             rest = later;
