@@ -32,7 +32,8 @@ impl PeerHandle {
 
         // I9: check the disk space first, because openraft treats a failed snapshot installation as
         // fatal.
-        let needed = header.size_bytes.saturating_mul(INSTALL_AMPLIFICATION);
+        let size_bytes = header.size_bytes;
+        let needed = size_bytes.saturating_mul(INSTALL_AMPLIFICATION);
         let free = self.0.inner.snapshots.free_bytes().map_err(|error| unavailable(&error))?;
         if self.0.inner.link.disk_low() || free < needed {
             return Err(Status::resource_exhausted(Refusal::DiskLow.to_string()));
@@ -60,7 +61,7 @@ impl PeerHandle {
         // A separate task runs to completion even if this call is cancelled.
         let peer = self.clone();
         let task = tokio::spawn(async move {
-            let file = peer.receive_file(first, chunks).await?;
+            let file = peer.receive_file(size_bytes, first, chunks).await?;
             let install_result = peer.install(vote, meta, version, file.clone()).await;
 
             // Drop the staged state if it is still there. Raft does not install an outdated
@@ -110,10 +111,10 @@ impl PeerHandle {
     /// thread must stay free to serve the call that ends the freeze.
     async fn receive_file(
         &self,
+        size_bytes: u64,
         mut chunk: pb::SnapshotChunk,
         mut chunks: Streaming<pb::SnapshotChunk>,
     ) -> Result<SnapshotFile, Status> {
-        let size_bytes = chunk.header.as_ref().map_or(0, |header| header.size_bytes);
         let node = self.0.clone();
         let store = Arc::clone(&node.inner.applied.state_store);
         let mut receiver = blocking(move || node.inner.snapshots.receiver(size_bytes, store))

@@ -534,7 +534,7 @@ fn copy_files(fs: &Fs, from: &Path, to: &Path) -> io::Result<()> {
         let length = source.len()?;
         let mut offset = 0;
         while offset < length {
-            let rest = usize::try_from(length - offset).unwrap_or(STEP_BYTES);
+            let rest = usize::try_from(length - offset).unwrap_or(usize::MAX);
             let mut chunk = vec![0; rest.min(STEP_BYTES)];
             source.read_at(&mut chunk, offset)?;
             copy.write_at(&chunk, offset)?;

@@ -93,9 +93,7 @@ impl TimeGuard {
     /// survives a change of leader, and is never more than the time that has really passed.
     pub(crate) fn reading(&self, applied_ms: u64) -> holdfast_state::ClockReading {
         let monotonic = self.started.elapsed().saturating_add(self.clock.skipped());
-
-        // The conversion cannot fail, because the milliseconds of any `Duration` fit in an `i128`.
-        let monotonic_ms = i128::try_from(monotonic.as_millis()).unwrap_or_default();
+        let monotonic_ms = monotonic.as_millis().cast_signed();
         let seen_ms = i128::from(applied_ms) - monotonic_ms;
 
         // The offset converts this node's monotonic clock to the cluster's elapsed time. Keeping

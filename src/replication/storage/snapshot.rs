@@ -399,9 +399,7 @@ impl Snapshots {
     ) -> Result<SnapshotFile, SnapshotError> {
         let meta = file.meta();
         let (term, index) = meta.last.map_or((0, 0), |last| (last.term, last.index));
-
-        // The fallback is unreachable, because the digest has 32 bytes.
-        let digest = hex::encode(meta.state_digest.first_chunk::<8>().unwrap_or(&[0; 8]));
+        let digest = hex::encode(&meta.state_digest[..8]);
         let path = self.dir.join(format!("{term:020}-{index:020}-{digest}{SUFFIX}"));
 
         self.fs.rename(temporary, &path).map_err(SnapshotError::Io)?;

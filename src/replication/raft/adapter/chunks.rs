@@ -39,7 +39,7 @@ pub(super) async fn send_chunks(
 
     loop {
         let length =
-            CHUNK_BYTES.min(usize::try_from(size.saturating_sub(offset)).unwrap_or(CHUNK_BYTES));
+            CHUNK_BYTES.min(usize::try_from(size.saturating_sub(offset)).unwrap_or(usize::MAX));
         let reader = file.clone();
         let data = holdfast_core::runtime::blocking(move || reader.read_chunk(offset, length))
             .await

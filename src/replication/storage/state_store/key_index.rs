@@ -324,9 +324,8 @@ impl KeyIndex {
 
     /// Replaces a range of chunks with new chunks.
     fn replace(&mut self, old: std::ops::Range<usize>, new: std::slice::Chunks<'_, Entry>) {
-        // The fallback is unreachable, because `Chunks` never yields an empty slice.
         let sort_prefixes =
-            new.clone().map(|chunk| chunk.first().map_or(0, |entry| sort_prefix(entry.prefix())));
+            new.clone().filter_map(<[Entry]>::first).map(|entry| sort_prefix(entry.prefix()));
         self.sort_prefixes.splice(old.clone(), sort_prefixes);
         self.chunks.splice(old, new.map(encode));
     }

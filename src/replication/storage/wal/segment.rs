@@ -78,18 +78,13 @@ impl Segment {
 }
 
 /// The location of an entry's record on disk.
+#[derive(Clone)]
 pub(super) struct EntryLocation {
     pub(super) segment: Arc<Segment>,
     /// Byte offset of the entry's record in the segment file.
     pub(super) offset: u32,
     /// Size of the entry's payload in bytes, excluding the record header.
     pub(super) length: u32,
-}
-
-impl Clone for EntryLocation {
-    fn clone(&self) -> Self {
-        Self { segment: self.segment.clone(), offset: self.offset, length: self.length }
-    }
 }
 
 /// A cached entry, or the entry's location on disk.
@@ -102,7 +97,7 @@ impl EntrySource {
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Memory(entry) => entry.payload.bytes().len(),
-            Self::Disk(location, _) => usize::try_from(location.length).unwrap_or(usize::MAX),
+            Self::Disk(location, _) => location.length as usize,
         }
     }
 }
@@ -114,8 +109,7 @@ pub(super) fn load(source: EntrySource) -> Result<LogEntry, WalError> {
         EntrySource::Disk(location, id) => (location, id),
     };
 
-    let length =
-        RECORD_HEADER_BYTES.saturating_add(usize::try_from(location.length).unwrap_or(usize::MAX));
+    let length = RECORD_HEADER_BYTES.saturating_add(location.length as usize);
     let mut bytes = vec![0; length];
     let offset = u64::from(location.offset);
     location.segment.file.read_at(&mut bytes, offset).map_err(|source| WalError::Io { source })?;

@@ -45,9 +45,7 @@ fn zero_ahead(file: &File, batch: Range<u64>, step: u64) -> std::io::Result<()> 
     }
 
     let end = (batch.end / step + 1).saturating_mul(step).min(file.len()?);
-
-    // The conversion cannot fail, because the count is at most `step`.
-    let zeros = usize::try_from(end.saturating_sub(batch.end)).unwrap_or_default();
+    let zeros = usize::try_from(end.saturating_sub(batch.end)).unwrap_or(usize::MAX);
     file.write_at(&vec![0; zeros], batch.end)
 }
 
