@@ -90,8 +90,8 @@ impl Counters {
         self.self_test_failed.store(!test.passed(), Ordering::Relaxed);
 
         let invalid = test.failed.len().saturating_sub(test.damaged.len());
-        self.invalid_keys.store(u64::try_from(invalid).unwrap_or(u64::MAX), Ordering::Relaxed);
-        let replaced = u64::try_from(test.replaced_failed.len()).unwrap_or(u64::MAX);
+        self.invalid_keys.store(invalid as u64, Ordering::Relaxed);
+        let replaced = test.replaced_failed.len() as u64;
         self.replaced_keys_failed.store(replaced, Ordering::Relaxed);
     }
 

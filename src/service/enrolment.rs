@@ -128,8 +128,8 @@ impl EnrolmentService {
         let device = DeviceId::assigned(stored_token.id, &public_key);
         let certificate = self.sign(device, public_key).await?;
 
-        let refusal = self.predict_rejection(&stored_token, device, &certificate)?;
-        let claim = self.reserve_record(stored_token.id, device, address, refusal)?;
+        let rejection = self.predict_rejection(&stored_token, device, &certificate)?;
+        let reservation = self.reserve_record(stored_token.id, device, address, rejection)?;
 
         let body = CommandBody::Enrol(Enrol {
             token: token.id(),
@@ -150,7 +150,7 @@ impl EnrolmentService {
             Err(_) => false,
         };
         if needs_no_rate_limit {
-            claim.refund();
+            reservation.refund();
         }
         result
     }
@@ -180,17 +180,17 @@ impl EnrolmentService {
         token: TokenId,
         device: DeviceId,
         address: Option<IpAddr>,
-        refusal: Option<Rejection>,
+        rejection: Option<Rejection>,
     ) -> Result<Reservation<'_>, ServiceError> {
-        let source = match refusal {
+        let source = match rejection {
             Some(_) => RateLimitKey::Token(token),
             None => RateLimitKey::Device(device),
         };
 
         self.context.record_limiter.reserve(source).map_err(|wait| {
-            let reason = refusal.as_ref().map_or(TOO_MANY_RECORDS, Rejection::reason);
+            let reason = rejection.as_ref().map_or(TOO_MANY_RECORDS, Rejection::reason);
             self.context.count_unauthenticated(address, ENROL_OPERATION, reason);
-            refusal.map_or(ServiceError::TooManyRecords { wait }, ServiceError::Rejected)
+            rejection.map_or(ServiceError::TooManyRecords { wait }, ServiceError::Rejected)
         })
     }
 

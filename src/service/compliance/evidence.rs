@@ -446,7 +446,7 @@ fn key_name(key: KeyRef) -> String {
 
 /// Formats a time in UTC. The zero time means that the event is not recorded.
 fn format_date(time: Timestamp) -> String {
-    if time == Timestamp::default() {
+    if !time.is_set() {
         return "not recorded".to_owned();
     }
 

@@ -134,7 +134,7 @@ impl Context {
             sample.newest.retain(|key| decryptor.has_epoch(key.sealed.epoch));
             sample.replaced.retain(|key| decryptor.has_epoch(key.sealed.epoch));
 
-            let tested = u64::try_from(sample.newest.len()).unwrap_or(u64::MAX);
+            let tested = sample.newest.len() as u64;
             let newest = check(&sample.newest);
             let failed = newest.failed();
             let devices = newest.faulty_devices(view)?;
