@@ -212,7 +212,7 @@ impl<R: BufRead> Sections<R> {
         self.current.clear();
         self.returned = 0;
 
-        let limit = u64::try_from(HEAD_BYTES).unwrap_or(u64::MAX);
+        let limit = HEAD_BYTES as u64;
         let length = self.text.by_ref().take(limit).read_until(b'\n', &mut self.current)?;
         if length == 0 {
             self.position = Position::FileEnd;

@@ -26,7 +26,9 @@ pub(super) enum CellTime {
 pub(super) fn parse(text: &str) -> Option<CellTime> {
     // A day or a month has one or two digits. A date that begins with the year is not ambiguous,
     // and is not handled here.
-    text.find('/').filter(|position| (1..=2).contains(position))?;
+    if !matches!(text.find('/'), Some(1 | 2)) {
+        return None;
+    }
 
     // .NET on Linux and recent Windows put a narrow space before AM and PM. Replace it with the
     // ordinary space that the formats expect.

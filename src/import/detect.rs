@@ -173,7 +173,7 @@ fn detect_format_at(
     let cells = csv::split_cells(line, delimiter);
     if cells.len() > 1 && cells.iter().any(|cell| is_key(cell.trim())) {
         let TableStart { first_line, sample } =
-            find_table_start(lines, index, |line| csv::split_cells(line, delimiter));
+            find_table_start(lines, index, cells.len(), |line| csv::split_cells(line, delimiter));
         return Some(DataStart { first_line, format: Format::Delimited { delimiter, sample } });
     }
 
@@ -194,7 +194,8 @@ fn detect_format_at(
 
     let words = columns::words(line);
     if words.iter().any(|word| is_key(word)) && words.iter().any(|word| is_guid(word)) {
-        let TableStart { first_line, sample } = find_table_start(lines, index, columns::words);
+        let TableStart { first_line, sample } =
+            find_table_start(lines, index, words.len(), columns::words);
         return sample
             .is_some()
             .then_some(DataStart { first_line, format: Format::Columns { sample } });
@@ -212,14 +213,13 @@ struct TableStart {
 }
 
 /// Finds the start of a table whose line `index` holds a key although no header was recognised.
+/// `width` is the number of cells in that line.
 fn find_table_start(
     lines: &[&str],
     index: usize,
+    width: usize,
     split: impl Fn(&str) -> Vec<String>,
 ) -> TableStart {
-    // The fallback is unreachable, because the caller has already read the line at `index`.
-    let width = lines.get(index).map_or(0, |line| split(line).len());
-
     // The table starts at the topmost of the directly preceding lines that have the same number of
     // cells.
     let first = lines

@@ -93,9 +93,8 @@ impl DirectoryImporter {
         let is_service = has_class(&entry, "msDS-GroupManagedServiceAccount")
             || has_class(&entry, "msDS-ManagedServiceAccount");
 
-        // The host name may be missing, but `split` always yields a first part.
-        let host =
-            attribute_text("dnshostname").unwrap_or_default().split('.').next().unwrap_or_default();
+        let dns_name = attribute_text("dnshostname").unwrap_or_default();
+        let host = dns_name.split_once('.').map_or(dns_name, |(host, _)| host);
         if is_service
             || !(has_class(&entry, "computer") || account.ends_with('$') || !host.is_empty())
         {

@@ -180,9 +180,8 @@ fn find_by_path(names: &[&str], wanted: &str) -> Option<usize> {
 
 /// Returns the [`plain`] parts of a column's path, the last one first.
 fn reversed_path(path: &str) -> Vec<String> {
-    // The fallback is unreachable, because `split` always yields a first part.
     path.split(['.', '/'])
-        .map(|part| part.split('[').next().unwrap_or_default())
+        .map(|part| part.split_once('[').map_or(part, |(name, _)| name))
         .map(|part| if part == "*" { part.to_owned() } else { plain(part) })
         .filter(|part| !part.is_empty())
         .rev()

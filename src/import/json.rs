@@ -60,8 +60,7 @@ pub(super) fn read(
                 Category::Syntax | Category::Data => "this is not valid JSON",
             };
 
-            // The conversion cannot fail, because a `usize` has at most 64 bits.
-            let line = u64::try_from(error.line()).unwrap_or_default();
+            let line = error.line() as u64;
             return Err(section.malformed(line, problem.to_owned()));
         }
     }

@@ -133,8 +133,8 @@ impl LdifParser {
         let name_with_options =
             String::from_utf8_lossy(name).trim_matches(['>', ' ', '\t']).to_ascii_lowercase();
 
-        // The fallback is unreachable, because `split` always yields a first part.
-        let name = name_with_options.split(';').next().unwrap_or_default();
+        let name =
+            name_with_options.split_once(';').map_or(name_with_options.as_str(), |(name, _)| name);
 
         let (is_file, value) = match value {
             [b':', b':', value @ ..] => (false, self.decode(name, value, number, results)),

@@ -69,7 +69,7 @@ pub(super) fn is_blank_or_comment(line: &str) -> bool {
 /// Reads the first [`HEAD_BYTES`] of a source, or all of a shorter source.
 pub(super) fn read_head(reader: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::with_capacity(HEAD_BYTES);
-    reader.take(u64::try_from(HEAD_BYTES).unwrap_or(u64::MAX)).read_to_end(&mut head)?;
+    reader.take(HEAD_BYTES as u64).read_to_end(&mut head)?;
     Ok(head)
 }
 
@@ -100,7 +100,7 @@ pub(super) fn open<'a>(
 /// at the end of the input.
 pub(super) fn read_line(text: &mut impl BufRead) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
     let mut line = Zeroizing::new(Vec::new());
-    let limit = u64::try_from(MAX_RECORD_BYTES).unwrap_or(u64::MAX);
+    let limit = MAX_RECORD_BYTES as u64;
     let count = text.by_ref().take(limit).read_until(b'\n', &mut line)?;
     while line.ends_with(b"\n") || line.ends_with(b"\r") {
         line.pop();

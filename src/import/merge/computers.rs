@@ -187,6 +187,5 @@ pub(super) fn identifiers_differ(first: [&String; 3], second: [&String; 3]) -> b
 }
 
 fn first_label(domain: &str) -> String {
-    // The fallback is unreachable, because `split` always yields a first part.
-    domain.split('.').next().unwrap_or_default().to_lowercase()
+    domain.split_once('.').map_or(domain, |(label, _)| label).to_lowercase()
 }

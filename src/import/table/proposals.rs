@@ -127,8 +127,8 @@ impl Column {
     }
 
     fn last_name(&self) -> String {
-        // The fallback is unreachable, because `rsplit` always yields a first part.
-        plain(self.name.rsplit('.').next().unwrap_or_default())
+        let path: &str = &self.name;
+        plain(path.rsplit_once('.').map_or(path, |(_, last)| last))
     }
 
     /// Returns true if the column's name contains one of the space-separated words. For a column

@@ -423,10 +423,10 @@ fn key_id(entry: &Entry) -> ProtectorId {
 /// Returns a distinguished name without its first component.
 fn parent_dn(dn: &str) -> &str {
     let mut is_escaped = false;
-    for (index, c) in dn.char_indices() {
+    let mut chars = dn.chars();
+    while let Some(c) = chars.next() {
         if c == ',' && !is_escaped {
-            // The fallback is unreachable, because the comma at `index` is one byte long.
-            return dn.get(index + 1..).unwrap_or_default();
+            return chars.as_str();
         }
         is_escaped = c == '\\' && !is_escaped;
     }
