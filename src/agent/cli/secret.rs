@@ -16,7 +16,7 @@ use crate::volume::{MAX_UNLOCK_SECRET_BYTES, UnlockSecret, without_line_end};
 /// without its line ending. A new passphrase is prompted for twice, because the user could not
 /// reproduce a mistyped passphrase later.
 pub(super) fn read(key_file: Option<&Path>, is_new: bool) -> Result<UnlockSecret, CliError> {
-    let max_bytes = u64::try_from(MAX_UNLOCK_SECRET_BYTES).unwrap_or(u64::MAX);
+    let max_bytes = MAX_UNLOCK_SECRET_BYTES as u64;
     let bytes = match key_file {
         Some(path) if path == Path::new("-") => read_secret(stdin().lock(), max_bytes),
         Some(path) => File::open(path).and_then(|file| read_secret(file, max_bytes)),

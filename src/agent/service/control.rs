@@ -200,8 +200,7 @@ pub(crate) async fn read_frame(
     stream: &mut (impl AsyncReadExt + Unpin),
     max_bytes: usize,
 ) -> io::Result<Zeroizing<Vec<u8>>> {
-    let declared_length = stream.read_u32().await?;
-    let length = usize::try_from(declared_length).unwrap_or(usize::MAX);
+    let length = stream.read_u32().await? as usize;
     if length > max_bytes {
         let message = format!("a frame of {length} bytes, at most {max_bytes} are allowed");
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));

@@ -67,7 +67,7 @@ impl<T: State> StateFile<T> {
         let bytes = serde_json::to_vec_pretty(&fields)?;
 
         // `read` rejects an oversized file, so such a file must not replace a readable one.
-        check_length(u64::try_from(bytes.len()).unwrap_or(u64::MAX))?;
+        check_length(bytes.len() as u64)?;
         self.fs.write_atomically(&self.path, &bytes)
     }
 }

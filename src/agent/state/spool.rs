@@ -488,7 +488,7 @@ impl Spool {
 }
 
 fn length(bytes: &[u8]) -> u64 {
-    u64::try_from(bytes.len()).unwrap_or(u64::MAX)
+    bytes.len() as u64
 }
 
 fn acquire_lock(fs: &Fs, dir: &Path) -> Result<File, SpoolError> {

@@ -57,8 +57,9 @@ pub(super) struct StoredBinding {
 
 /// Returns the id from which the marker of a binding's slot is derived.
 fn marker_id(id: BindingId) -> ProtectorId {
-    // The fallback is unreachable, because a binding id is longer than a protector id.
-    ProtectorId::from_bytes(id.as_bytes().first_chunk().copied().unwrap_or_default())
+    let mut prefix = [0; 16];
+    prefix.copy_from_slice(&id.as_bytes()[..16]);
+    ProtectorId::from_bytes(prefix)
 }
 
 /// Returns the bindings that an agent has written. If another program has changed the token or the

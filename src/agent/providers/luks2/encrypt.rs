@@ -531,7 +531,7 @@ fn is_copied(volume: &File, head: MovedHead) -> io::Result<bool> {
         let original = header::read(volume, offset, CHUNK_BYTES)?;
         let copy = header::read(volume, head.offset.saturating_add(offset), CHUNK_BYTES)?;
         let rest = usize::try_from(head.bytes.saturating_sub(offset))
-            .unwrap_or(CHUNK_BYTES)
+            .unwrap_or(usize::MAX)
             .min(CHUNK_BYTES);
         if original.get(..rest) != copy.get(..rest) {
             return Ok(false);

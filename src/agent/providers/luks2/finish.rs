@@ -95,9 +95,7 @@ fn wipe(path: &Path, head: MovedHead, is_file: bool) -> io::Result<()> {
     options.write(true);
     if !is_file {
         // Open a block device exclusively, which fails if it is mounted or mapped.
-
-        // The fallback is unreachable, because `O_EXCL` fits in an `i32`.
-        options.custom_flags(i32::try_from(rustix::fs::OFlags::EXCL.bits()).unwrap_or(0));
+        options.custom_flags(rustix::fs::OFlags::EXCL.bits().cast_signed());
     }
     let volume = options.open(path)?;
 

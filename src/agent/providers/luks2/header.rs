@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
 use sha2::{Digest as _, Sha256};
@@ -21,6 +22,17 @@ const HEADER_BYTES: [u64; 9] =
     [0x4000, 0x8000, 0x1_0000, 0x2_0000, 0x4_0000, 0x8_0000, 0x10_0000, 0x20_0000, 0x40_0000];
 /// Size of the binary part of a LUKS2 header, in bytes.
 const BINARY_BYTES: usize = 4096;
+
+// The byte ranges of the binary LUKS2 header's fields, which are named as in the specification.
+const HDR_SIZE: Range<usize> = 8..16;
+const SEQID: Range<usize> = 16..24;
+const LABEL: Range<usize> = 24..72;
+const CSUM_ALG: Range<usize> = 72..104;
+const UUID: Range<usize> = 168..208;
+const SUBSYSTEM: Range<usize> = 208..256;
+const CSUM: Range<usize> = 448..512;
+/// The part of [`CSUM`] that a SHA-256 checksum occupies.
+const CSUM_SHA256: Range<usize> = CSUM.start..CSUM.start + 32;
 
 /// The fields of the binary LUKS2 header that are not in its JSON metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +66,9 @@ impl Luks1Header {
     const ACTIVE_SLOT: [u8; 4] = [0x00, 0xac, 0x71, 0xf3];
 
     fn decode(header: &[u8]) -> Self {
-        let read_text_field = |offset, length| text_at(header, offset, length).unwrap_or_default();
+        let read_text_field = |offset: usize, length: usize| {
+            text_at(header, offset..offset + length).unwrap_or_default()
+        };
 
         // A LUKS1 header has eight key slots of 48 bytes each, starting at offset 208.
         let slots = (0..8)
@@ -121,7 +135,7 @@ fn has_bitlocker_protection(file: &File, first_sector: &[u8]) -> io::Result<bool
 /// header is damaged.
 pub(super) fn first_uuid(file: &File) -> io::Result<Option<String>> {
     let sector = read(file, 0, 512)?;
-    Ok(if sector.starts_with(FIRST_MAGIC) { text_at(&sector, 168, 40) } else { None })
+    Ok(if sector.starts_with(FIRST_MAGIC) { text_at(&sector, UUID) } else { None })
 }
 
 /// Returns the newest LUKS2 header copy with a valid checksum; `None` if there is none.
@@ -139,7 +153,9 @@ fn read_intact_header(file: &File) -> io::Result<Option<Header>> {
 
 fn read_copy(file: &File, offset: u64, magic: &[u8]) -> io::Result<Option<Header>> {
     let binary = read(file, offset, BINARY_BYTES)?;
-    let Some(bytes) = bytes_at::<8>(&binary, 8).map(u64::from_be_bytes) else { return Ok(None) };
+    let Some(bytes) = bytes_at::<8>(&binary, HDR_SIZE.start).map(u64::from_be_bytes) else {
+        return Ok(None);
+    };
 
     // The second copy directly follows the first, so its offset must equal its declared size.
     let has_valid_size = HEADER_BYTES.contains(&bytes) && (offset == 0 || offset == bytes);
@@ -147,38 +163,37 @@ fn read_copy(file: &File, offset: u64, magic: &[u8]) -> io::Result<Option<Header
         return Ok(None);
     }
 
-    // The fallback is unreachable, because every size in `HEADER_BYTES` fits in a `usize`.
-    let copy = read(file, offset, usize::try_from(bytes).unwrap_or(BINARY_BYTES))?;
+    let Ok(length) = usize::try_from(bytes) else { return Ok(None) };
+    let copy = read(file, offset, length)?;
     Ok(decode(copy, bytes))
 }
 
 /// Decodes one copy of a LUKS2 header. Returns `None` if it is incomplete or its checksum is wrong.
 fn decode(mut copy: Vec<u8>, bytes: u64) -> Option<Header> {
-    if copy.len() as u64 != bytes || text_at(&copy, 72, 32)? != "sha256" {
+    if copy.len() as u64 != bytes || text_at(&copy, CSUM_ALG)? != "sha256" {
         return None;
     }
 
     // The checksum is computed over the whole copy, with the checksum field set to zero.
-    let sum = copy.get_mut(448..512)?;
-    let stored_sum = sum.get(..32)?.to_vec();
-    sum.fill(0);
+    let stored_sum = copy.get(CSUM_SHA256)?.to_vec();
+    copy.get_mut(CSUM)?.fill(0);
     if Sha256::digest(&copy).as_slice() != stored_sum {
         return None;
     }
 
     Some(Header {
-        uuid: text_at(&copy, 168, 40)?,
+        uuid: text_at(&copy, UUID)?,
         // An unreadable label is no error, because it is free text that the agent only compares.
-        label: text_at(&copy, 24, 48).unwrap_or_default(),
-        subsystem: text_at(&copy, 208, 48)?,
-        sequence: bytes_at::<8>(&copy, 16).map(u64::from_be_bytes)?,
+        label: text_at(&copy, LABEL).unwrap_or_default(),
+        subsystem: text_at(&copy, SUBSYSTEM)?,
+        sequence: bytes_at::<8>(&copy, SEQID.start).map(u64::from_be_bytes)?,
     })
 }
 
 /// Returns the header with `json` in both copies. Returns `None` if the JSON does not fit or the
 /// header is incomplete.
 pub(super) fn with_json(mut header: Vec<u8>, json: &str) -> Option<Vec<u8>> {
-    let bytes = usize::try_from(u64::from_be_bytes(bytes_at(&header, 8)?)).ok()?;
+    let bytes = usize::try_from(u64::from_be_bytes(bytes_at(&header, HDR_SIZE.start)?)).ok()?;
     let area = bytes.checked_sub(BINARY_BYTES)?;
     let mut text = json.as_bytes().to_vec();
     // The JSON must be followed by at least one zero byte.
@@ -187,17 +202,17 @@ pub(super) fn with_json(mut header: Vec<u8>, json: &str) -> Option<Vec<u8>> {
     }
     text.resize(area, 0);
 
-    let sequence = u64::from_be_bytes(bytes_at(&header, 16)?).checked_add(2)?;
+    let sequence = u64::from_be_bytes(bytes_at(&header, SEQID.start)?).checked_add(2)?;
 
     // Each copy receives the new sequence number, the JSON and then a new checksum, which is
     // computed with the checksum field set to zero.
     for offset in [0, bytes] {
         let copy = header.get_mut(offset..offset.checked_add(bytes)?)?;
-        copy.get_mut(16..24)?.copy_from_slice(&sequence.to_be_bytes());
+        copy.get_mut(SEQID)?.copy_from_slice(&sequence.to_be_bytes());
         copy.get_mut(BINARY_BYTES..)?.copy_from_slice(&text);
-        copy.get_mut(448..512)?.fill(0);
+        copy.get_mut(CSUM)?.fill(0);
         let sum = Sha256::digest(&*copy);
-        copy.get_mut(448..480)?.copy_from_slice(&sum);
+        copy.get_mut(CSUM_SHA256)?.copy_from_slice(&sum);
     }
 
     Some(header)
@@ -226,8 +241,8 @@ pub(super) fn bytes_at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u
 }
 
 /// Reads a string that ends at the first zero byte or at the end of its field.
-fn text_at(bytes: &[u8], offset: usize, length: usize) -> Option<String> {
-    let field = bytes.get(offset..offset.checked_add(length)?)?.split(|byte| *byte == 0).next()?;
+fn text_at(bytes: &[u8], range: Range<usize>) -> Option<String> {
+    let field = bytes.get(range)?.split(|byte| *byte == 0).next()?;
     String::from_utf8(field.to_vec()).ok()
 }
 

@@ -172,7 +172,7 @@ fn decode_frame<M: Message + Default>(kind: u8, bytes: &[u8]) -> Result<M, Damag
         return Err(Damage::Newer(format));
     }
 
-    let length = usize::try_from(u32::from_le_bytes([l0, l1, l2, l3])).unwrap_or(usize::MAX);
+    let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
     if sum != computed_sum.to_le_bytes() || length != payload.len() || format != FORMAT {
         return Err(Damage::Corrupt);
     }
