@@ -134,8 +134,9 @@ impl Window {
             matches.truncate(PAGE_ROWS as usize);
             let end = if self.newest_first { &mut self.first } else { &mut self.last };
 
-            // The fallback is unreachable, because a full page has a last record.
-            *end = matches.last().map_or(*end, |last| last.sequence);
+            if let Some(last) = matches.last() {
+                *end = last.sequence;
+            }
         }
 
         matches.sort_by_key(|entry| std::cmp::Reverse(entry.sequence));

@@ -102,8 +102,7 @@ impl Page {
 
         table.filter_and_sort(&path, params);
         if params.get("format") == "csv" {
-            // The fallback is unreachable, because `rsplit` always yields at least one part.
-            let name = path.rsplit('/').next().unwrap_or_default();
+            let name = path.rsplit_once('/').map_or(path.as_str(), |(_, last)| last);
             return Ok(csv_download(name, table.csv().into()));
         }
 

@@ -276,8 +276,8 @@ impl Form {
         let Some(error) = failure.invalid_field() else { return failure.text().to_owned() };
 
         // The API names a nested field by its dotted path, and the form uses only the last part.
-        // The fallback is unreachable, because `rsplit` always yields at least one part.
-        let name = error.field.rsplit('.').next().unwrap_or(&error.field);
+        let path: &str = &error.field;
+        let name = path.rsplit_once('.').map_or(path, |(_, last)| last);
         let Some(input) = self.inputs.iter_mut().find(|input| input.is_shown_for(name)) else {
             return format!("{name}: {}", error.problem);
         };

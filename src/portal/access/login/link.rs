@@ -69,8 +69,7 @@ pub(crate) async fn confirm(
     let link = Zeroizing::new(form.link);
     let user = Actor::Operator(parse_operator(&form.user)?);
 
-    // The fallback is unreachable, because `rsplit` always yields at least one part.
-    let fragment = link.rsplit('#').next().unwrap_or_default().trim();
+    let fragment = link.rsplit_once('#').map_or(link.as_str(), |(_, last)| last).trim();
 
     let Some(key) = portal.backend.use_login_link(&user, fragment, peer.remote()).await? else {
         let address = peer.remote().ip().to_canonical();
