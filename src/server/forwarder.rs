@@ -314,7 +314,7 @@ fn append(path: &Path, lines: &[u8]) -> std::io::Result<()> {
     // Reserve the space first, so that a full disk cannot cause a partial write. Truncating a
     // partial write afterwards would make a program that tails the file treat it as a new file. The
     // extra byte is for the newline that may be written below.
-    let length = u64::try_from(lines.len()).unwrap_or(u64::MAX).saturating_add(1);
+    let length = (lines.len() as u64).saturating_add(1);
     match fallocate(&file, FallocateFlags::KEEP_SIZE, file_length, length) {
         Err(error) if error != Errno::OPNOTSUPP => return Err(error.into()),
         Ok(()) | Err(_) => {}

@@ -272,8 +272,8 @@ fn host_label(host_name: &Text) -> String {
     // Sanitise the name first, because imported names were never validated as host names.
     let host_name = Text::host_name_lossy(host_name.as_str());
 
-    // The fallback is unreachable, because `split` always yields at least one part.
-    host_name.as_str().split('.').next().unwrap_or_default().to_owned()
+    let name = host_name.as_str();
+    name.split_once('.').map_or(name, |(first, _)| first).to_owned()
 }
 
 /// Names the caller of a record, for the staff.

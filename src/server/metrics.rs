@@ -418,7 +418,7 @@ impl Sources {
         out.gauge(
             "approvals_waiting",
             "Approval requests in the cluster that await a decision",
-            u64::try_from(waiting_count).unwrap_or(u64::MAX),
+            waiting_count as u64,
         )
     }
 

@@ -89,7 +89,7 @@ impl SyslogSender {
 
     /// Returns the number of checkpoints waiting in the spool.
     pub(super) fn waiting(&self) -> u64 {
-        u64::try_from(self.spool.waiting()).unwrap_or(u64::MAX)
+        self.spool.waiting() as u64
     }
 
     /// Returns the number of spooled checkpoints that were replaced by newer ones since startup
@@ -168,7 +168,7 @@ impl SyslogSender {
         self.collector.send(&identity, &frames, || ()).await?;
 
         let numbers: Vec<u64> = batch.iter().map(|spooled| spooled.number).collect();
-        let count = u64::try_from(numbers.len()).unwrap_or(u64::MAX);
+        let count = numbers.len() as u64;
         let spool = Arc::clone(&self.spool);
         run_file_access(&self.threads, spool_fault, dir, move || spool.mark_sent(&numbers)).await?;
         self.sent.fetch_add(count, Ordering::Relaxed);

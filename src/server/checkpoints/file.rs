@@ -58,8 +58,7 @@ impl CheckpointFile {
         let complete_bytes =
             tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index.saturating_add(1));
 
-        // The split cannot fail, because `complete_bytes` is at most the tail's length.
-        let (lines, torn) = tail.split_at_checked(complete_bytes).unwrap_or_default();
+        let (lines, torn) = tail.split_at(complete_bytes);
         let last = lines
             .strip_suffix(b"\n")
             .and_then(|lines| lines.rsplit(|byte| *byte == b'\n').next())
@@ -78,9 +77,7 @@ impl CheckpointFile {
                 "removed an incomplete last checkpoint"
             );
 
-            // The conversion cannot fail, because a length always fits in a `u64`.
-            let torn_bytes = u64::try_from(torn.len()).unwrap_or(0);
-            file.set_len(file_length.saturating_sub(torn_bytes))
+            file.set_len(file_length.saturating_sub(torn.len() as u64))
                 .map_err(|source| self.io_error(source))?;
         }
 

@@ -37,7 +37,7 @@ pub(crate) struct BackupConfig {
     /// Whether the store deletes expired backups, so that the servers never do.
     pub(crate) store_deletes: bool,
     /// The time before which the loss of a stored file is not a fault.
-    pub(crate) accept_loss_before: Timestamp,
+    pub(crate) accept_loss_before: Option<Timestamp>,
     /// Number of most recent days whose last backup is kept.
     pub(crate) keep_days: u64,
     /// Number of most recent weeks whose last backup is kept.
@@ -51,7 +51,7 @@ impl BackupConfig {
     pub(crate) fn accepts_loss(&self, taken_at: Timestamp, now: Timestamp) -> bool {
         // Ignore `accept_loss_before` while it is in the future, because it would accept losses
         // that have not happened yet.
-        taken_at < self.accept_loss_before && self.accept_loss_before <= now
+        self.accept_loss_before.is_some_and(|before| taken_at < before && before <= now)
     }
 
     /// Validates the settings. Returns `None` if none of them is set.
@@ -85,12 +85,13 @@ impl BackupConfig {
         };
 
         let key = "backup.accept_loss_before";
-        let accept_loss_before_ms = match reader.text(key) {
+        let accept_loss_before = match reader.text(key) {
             Some(text) => {
                 let time = parse_time(&text).map_err(|problem| invalid_setting(key, problem))?;
-                u64::try_from(time.as_millisecond()).unwrap_or(0)
+                // A time before 1970 accepts no loss.
+                u64::try_from(time.as_millisecond()).ok().map(Timestamp::from_millis)
             }
-            None => 0,
+            None => None,
         };
 
         Ok(Some(Self {
@@ -100,7 +101,7 @@ impl BackupConfig {
             location_id: location_id(reader.settings),
             schedule: Schedule::read(reader.settings)?,
             store_deletes: reader.settings.get("backup.deleted_by") == Some("store"),
-            accept_loss_before: Timestamp::from_millis(accept_loss_before_ms),
+            accept_loss_before,
             keep_days,
             keep_weeks,
             keep_months,
@@ -121,12 +122,13 @@ impl BackupConfig {
 /// Returns the hash of the settings that name the location.
 pub(crate) fn location_id(settings: &Settings) -> u64 {
     let trimmed_setting = |key| settings.get_or_default(key).trim_end_matches('/');
-    let hash = Sha256::digest(
+    let hash: [u8; 32] = Sha256::digest(
         [trimmed_setting("backup.to"), trimmed_setting("backup.endpoint")].join("\n"),
-    );
+    )
+    .into();
 
-    // The fallback is unreachable, because a SHA-256 hash is longer than eight bytes.
-    hash.first_chunk().copied().map_or(0, u64::from_be_bytes)
+    let [a, b, c, d, e, f, g, h, ..] = hash;
+    u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
 /// The times of day, in UTC, at which a backup is due.

@@ -18,7 +18,7 @@ impl Sources {
         out.gauge(
             "changes_pending",
             "Changes that wait for a second administrator or for the end of their waiting time",
-            u64::try_from(pending.len()).unwrap_or(u64::MAX),
+            pending.len() as u64,
         )?;
         out.gauge(
             "changes_proposed",

@@ -14,7 +14,7 @@ impl Sources {
             "operator_certificates_due",
             "Users with a role whose newest known certificate, or the newest in a browser, has \
              expired, or expires within 30 days and is in the last quarter of its lifetime",
-            u64::try_from(due_operators.len()).unwrap_or(u64::MAX),
+            due_operators.len() as u64,
         )
     }
 }

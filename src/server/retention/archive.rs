@@ -51,8 +51,8 @@ pub(super) async fn store(
 
     // The name includes the hash, so that the archives of a restored cluster do not collide with
     // those of the original cluster. Backup retention never deletes the file, because the name does
-    // not have the form of a backup's name. The fallback is unreachable: the hash has 32 bytes.
-    let hash = hex::encode(end.hash.first_chunk::<8>().unwrap_or(&[0; 8]));
+    // not have the form of a backup's name.
+    let hash = hex::encode(&end.hash[..8]);
     let name = format!(
         "holdfast-{cluster}-audit-{:012}-{:012}-{hash}.jsonl",
         first.sequence, end.sequence
