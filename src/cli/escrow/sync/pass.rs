@@ -256,8 +256,8 @@ impl<'a> Synchroniser<'a> {
             source: self.name.clone(),
             outcome: outcome.into(),
             problem,
-            keys: u64::try_from(self.keys).unwrap_or(u64::MAX),
-            refused: u64::try_from(self.refused.len()).unwrap_or(u64::MAX),
+            keys: self.keys as u64,
+            refused: self.refused.len() as u64,
             certificate_not_after_ms: self.certificate_not_after.as_millis(),
             computers: self.computers,
         }
