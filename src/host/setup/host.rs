@@ -19,6 +19,8 @@ const ETC: &str = "/etc/holdfast";
 const DATA: &str = "/var/lib/holdfast";
 const PROGRAM: &str = "/usr/bin/holdfast";
 const USER: &str = "holdfast";
+/// The name of the systemd unit.
+const SERVICE: &str = "holdfast";
 /// The address of the monitoring port, unless the configuration names another one.
 pub(super) const HEALTH: &str = "127.0.0.1:7403";
 /// The ports that a server listens on: clients, peers, monitoring, the portal.
@@ -81,12 +83,12 @@ pub(super) fn stop_unless_joined() -> Result<bool, CliError> {
 
     // An error is ignored, because the unit may not exist yet. If a running server cannot be
     // stopped, the rollback fails as well, and reports that.
-    drop(run("systemctl", &["stop", USER]));
+    drop(run("systemctl", &["stop", SERVICE]));
 
     // The cluster may have added the server just before it stopped.
     let is_member = has_joined();
     if is_member {
-        run("systemctl", &["start", USER])?;
+        run("systemctl", &["start", SERVICE])?;
     }
     Ok(is_member)
 }
@@ -218,8 +220,8 @@ pub(super) async fn start_new_service(steps: &mut Steps) -> Result<(), CliError>
 
     // An existing directory may be a mount point, so an undo removes only the data inside it.
     let data = if Path::new(DATA).exists() { "/var/lib/holdfast/data" } else { DATA };
-    steps.on_undo(format!("systemctl disable --now {USER}; rm -rf {data}"), move || {
-        run("systemctl", &["disable", "--now", USER])?;
+    steps.on_undo(format!("systemctl disable --now {SERVICE}; rm -rf {data}"), move || {
+        run("systemctl", &["disable", "--now", SERVICE])?;
         // The server may have failed before it wrote any data.
         match std::fs::remove_dir_all(data) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -232,7 +234,7 @@ pub(super) async fn start_new_service(steps: &mut Steps) -> Result<(), CliError>
 
 /// Starts the service, enables it at boot, and waits until the server responds.
 pub(super) async fn start(printer: Printer) -> Result<(), CliError> {
-    run("systemctl", &["enable", "--now", USER])?;
+    run("systemctl", &["enable", "--now", SERVICE])?;
     wait_until_live(HEALTH, printer).await
 }
 
