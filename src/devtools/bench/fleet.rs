@@ -356,7 +356,7 @@ impl PhaseCounters {
         // Every failed attempt was followed by a retry, except the last attempt of a device that
         // gave up.
         let retries = troubles.len().saturating_sub(usize::from(!succeeded));
-        self.repeated = self.repeated.saturating_add(u64::try_from(retries).unwrap_or(u64::MAX));
+        self.repeated = self.repeated.saturating_add(retries as u64);
         for trouble in troubles {
             let count = self.troubles.entry(trouble).or_default();
             *count = count.saturating_add(1);

@@ -83,8 +83,7 @@ pub(super) async fn fill(
     devices: &[DeviceId],
     total: u64,
 ) -> Result<Vec<Pool>, CliError> {
-    // The conversion cannot fail, because a `usize` has at most 64 bits.
-    let clients = u64::try_from(devices.len().max(1)).unwrap_or(1);
+    let clients = devices.len().max(1) as u64;
     let per_client = total.min(MAX_PREPARED_ESCROWS).div_ceil(clients);
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZeroUsize::get);
     let chunk = devices.len().div_ceil(threads).max(1);

@@ -130,8 +130,7 @@ impl Identities<'_> {
     fn open(&self, index: usize, files: IdentityFiles) -> Result<Client, CliError> {
         let mut endpoints = self.endpoints.clone();
         if self.target.spread == Spread::All && !endpoints.is_empty() {
-            // The fallback is unreachable, because `endpoints` is not empty.
-            let first = index.checked_rem(endpoints.len()).unwrap_or(0);
+            let first = index % endpoints.len();
             endpoints.rotate_left(first);
         }
 
