@@ -191,8 +191,7 @@ fn issue_agent(world: &World, interrupt: &Interrupt, rng: &mut StdRng) -> anyhow
 fn unix_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
 
-    // The conversion cannot fail, because 64 bits of milliseconds cover millions of years.
-    u64::try_from(since_epoch.as_millis()).unwrap_or(0)
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Run {

@@ -123,7 +123,7 @@ fn plan_tasks(shared: &Shared, servers: usize, pass: FinalPass) -> Vec<Vec<Task>
     let mut operators = Vec::new();
     for (operator, charges) in shared.registry.charges().into_iter().enumerate() {
         let remaining = MAX_DISCLOSURES_PER_OPERATOR.saturating_sub(charges);
-        operators.extend(std::iter::repeat_n(operator, usize::try_from(remaining).unwrap_or(0)));
+        operators.extend(std::iter::repeat_n(operator, remaining as usize));
     }
     operators.shuffle(&mut rng);
 

@@ -57,8 +57,7 @@ impl HelpDeskClient {
     pub(super) fn new(shared: &Shared, id: u64, index: usize, bound: Option<usize>) -> Self {
         let operators = &shared.options.help_desk;
         // Two of every six clients are help-desk clients.
-        // The conversion cannot fail, because a `u32` fits in a `usize`.
-        let desks = usize::try_from(shared.options.clients.max(3)).unwrap_or(3).div_ceil(3);
+        let desks = (shared.options.clients.max(3) as usize).div_ceil(3);
         let desk = index / 3;
 
         // Divide the operators among the help-desk clients, round-robin.

@@ -156,8 +156,7 @@ impl Link<'_> {
         tokio::time::sleep_until(received_at + Duration::from_millis(delay_ms + jitter)).await;
 
         if let Some(rate) = current.rate.filter(|rate| *rate > 0) {
-            // The division cannot fail, because a rate of zero was filtered out.
-            let micros = (length as u64).saturating_mul(1_000_000).checked_div(rate).unwrap_or(0);
+            let micros = (length as u64).saturating_mul(1_000_000) / rate;
             tokio::time::sleep(Duration::from_micros(micros)).await;
         }
 
