@@ -76,16 +76,16 @@ pub fn read_secret(input: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing
         secret.resize(capacity, 0);
 
         // The range is always valid, because the buffer was just resized to at least `filled_len`.
-        let result = input.read(secret.get_mut(filled_len..).unwrap_or_default());
-        let read_len = result.as_ref().copied().unwrap_or(0);
-        secret.truncate(filled_len.saturating_add(read_len));
-
-        match result {
-            Ok(0) => break,
-            Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+        let read_len = match input.read(secret.get_mut(filled_len..).unwrap_or_default()) {
+            Ok(0) => {
+                secret.truncate(filled_len);
+                break;
+            }
+            Ok(read_len) => read_len,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
             Err(error) => return Err(error),
-        }
+        };
+        secret.truncate(filled_len.saturating_add(read_len));
     }
 
     if secret.len() as u64 > max_bytes {

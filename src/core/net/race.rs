@@ -142,13 +142,14 @@ where
     let mut dials = FuturesUnordered::new();
     let mut handshakes = FuturesUnordered::new();
     let mut failures = Vec::new();
-    let mut next_dial_at = Instant::now();
+    let started_at = Instant::now();
+    let mut next_dial_at = started_at;
 
     // An address that refuses the connection is tried again while another address is still silent.
     // Otherwise a restart of the server would go unnoticed until a filtered address timed out.
     let mut refused = Vec::new();
-    let mut redial_at = next_dial_at;
-    let last_redial = next_dial_at + Step::Tcp.timeout() - REDIAL_INTERVAL;
+    let mut redial_at = started_at;
+    let last_redial = started_at + Step::Tcp.timeout() - REDIAL_INTERVAL;
 
     loop {
         if next_dial_at <= Instant::now()
@@ -195,10 +196,11 @@ where
         };
 
         // This address has failed, so the next one is tried at once.
-        next_dial_at = Instant::now();
-        if error.kind() == io::ErrorKind::ConnectionRefused && next_dial_at < last_redial {
+        let now = Instant::now();
+        next_dial_at = now;
+        if error.kind() == io::ErrorKind::ConnectionRefused && now < last_redial {
             refused.push(address);
-            redial_at = next_dial_at + REDIAL_INTERVAL;
+            redial_at = now + REDIAL_INTERVAL;
         }
         failures.push((address, error));
     }

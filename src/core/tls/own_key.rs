@@ -53,12 +53,14 @@ impl ClientCertVerifier for AcceptOwnKey {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let result = self.others.verify_client_cert(end_entity, intermediates, now);
-        if result.is_err() && public_key(end_entity).is_ok_and(|key| key == self.own_key) {
-            return Ok(ClientCertVerified::assertion());
+        match self.others.verify_client_cert(end_entity, intermediates, now) {
+            Ok(verified) => Ok(verified),
+            // A certificate for the own key is accepted even if the other verifier rejects it.
+            Err(_) if public_key(end_entity).is_ok_and(|key| key == self.own_key) => {
+                Ok(ClientCertVerified::assertion())
+            }
+            Err(error) => Err(error),
         }
-
-        result
     }
 
     fn verify_tls12_signature(
