@@ -145,9 +145,10 @@ async fn ask_other_servers(
             break;
         }
 
-        let result = client.status_without_retry(remaining()).await;
-        if !result.as_ref().is_ok_and(|status| reached_ids.contains(&status.node_id)) {
-            reports.push(AddressReport { address: address.clone(), result });
+        match client.status_without_retry(remaining()).await {
+            // This server already has a report.
+            Ok(status) if reached_ids.contains(&status.node_id) => {}
+            result => reports.push(AddressReport { address: address.clone(), result }),
         }
     }
 
@@ -186,8 +187,8 @@ async fn ask_each_address(
 
 /// Stores `status` as the result of the address at which `client` has just received it.
 fn record_status(reports: &mut [AddressReport], client: &Client, status: &v1::GetStatusResponse) {
-    let address = client.current_address();
-    for report in reports.iter_mut().filter(|report| Some(&report.address) == address.as_ref()) {
+    let Some(address) = client.current_address() else { return };
+    for report in reports.iter_mut().filter(|report| report.address == address) {
         report.result = Ok(status.clone());
     }
 }
