@@ -191,13 +191,14 @@ impl Fetcher {
     /// Returns true if `url` is an `https://` URL with a valid port and without user information.
     pub fn accepts_url(url: &str) -> bool {
         let Ok(uri) = url.parse::<Uri>() else { return false };
-        uri.scheme_str() == Some("https")
-            && uri.authority().is_some_and(|authority| {
-                // An invalid port appears in neither `port()` nor `host()`. So if there is no port,
-                // the host must be the whole authority.
-                !authority.as_str().contains('@')
-                    && (authority.port().is_some() || authority.as_str() == authority.host())
-            })
+        let Some(authority) = uri.authority() else { return false };
+        if uri.scheme_str() != Some("https") || authority.as_str().contains('@') {
+            return false;
+        }
+
+        // An invalid port appears in neither `port()` nor `host()`. So if there is no port, the
+        // host must be the whole authority.
+        authority.port().is_some() || authority.as_str() == authority.host()
     }
 
     /// Sends a GET request and returns a body of at most `max_bytes` bytes.

@@ -148,23 +148,26 @@ impl TokenVerifier {
         certificate: Option<Fingerprint>,
         now: Timestamp,
     ) -> Result<Caller, TokenRejection> {
-        let mut outcome = self.validate_token(token, now);
+        let rejection = match self.validate_token(token, now) {
+            Ok(validated) => return validated.into_caller(certificate),
+            Err(rejection) => rejection,
+        };
 
         // Refresh on a bad signature too: some providers reuse the old key's id for a new key.
-        let may_need_new_keys = outcome.as_ref().is_err_and(|rejection| {
-            matches!(
-                rejection.error,
-                TokenError::UnknownKey | TokenError::NoKeys | TokenError::Signature
-            )
-        });
-        if may_need_new_keys {
-            let is_refreshed = self.wait_for_refresh().await;
-            if is_refreshed {
-                outcome = self.validate_token(token, now);
-            }
+        let may_need_new_keys = matches!(
+            rejection.error,
+            TokenError::UnknownKey | TokenError::NoKeys | TokenError::Signature
+        );
+        if !may_need_new_keys {
+            return Err(rejection);
         }
 
-        outcome?.into_caller(certificate)
+        let is_refreshed = self.wait_for_refresh().await;
+        if !is_refreshed {
+            return Err(rejection);
+        }
+
+        self.validate_token(token, now)?.into_caller(certificate)
     }
 
     fn validate_token(
