@@ -66,14 +66,30 @@ impl Batch<'_> {
     ) -> RuleResult<Option<Accepted>> {
         // The request of a released change was already remembered when the change was held. It has
         // not been applied yet, so it must not be treated as a repeat.
-        let earlier_request =
-            if context.is_released { Ok(None) } else { self.earlier_request(context) };
-        if !matches!(earlier_request, Ok(Some(_))) {
-            self.authorize(context, right)?;
-            self.check_groups_exist(&context.command.body)?;
+        if context.is_released {
+            self.check_new_change(context, right)?;
+            return Ok(None);
         }
 
-        Ok(earlier_request?.map(|request| request.repeated_change_response()))
+        match self.earlier_request(context) {
+            Ok(Some(request)) => Ok(Some(request.repeated_change_response())),
+            Ok(None) => {
+                self.check_new_change(context, right)?;
+                Ok(None)
+            }
+            // A failed check takes precedence over a reused request id or a failed lookup.
+            Err(error) => {
+                self.check_new_change(context, right)?;
+                Err(error)
+            }
+        }
+    }
+
+    /// Checks that the actor has `right`, and then that the groups in the command exist.
+    fn check_new_change(&mut self, context: &Context<'_>, right: Right) -> RuleResult<()> {
+        self.authorize(context, right)?;
+        self.check_groups_exist(&context.command.body)?;
+        Ok(())
     }
 
     pub(super) fn finish_effective_change(

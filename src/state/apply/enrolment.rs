@@ -407,9 +407,10 @@ fn renewal_details(
     newest: Option<Fingerprint>,
     presented: Option<Fingerprint>,
 ) -> AuditDetails {
-    let Some(presented) = presented.filter(|presented| newest != Some(*presented)) else {
+    let Some(presented) = presented else { return certificate_details(certificate) };
+    if newest == Some(presented) {
         return certificate_details(certificate);
-    };
+    }
 
     let cause = if newest.is_some() { AuditCode::OlderCertificate } else { AuditCode::OtherCa };
     certificate_details(certificate)

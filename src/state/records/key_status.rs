@@ -110,10 +110,20 @@ impl KeyRecord {
     /// Returns true if this imported key is a newer key of the source volume of `other`.
     pub(crate) fn supersedes_import(&self, other: &Self) -> bool {
         // Compare the devices too, because the volumes of cloned machines have the same id.
-        self.imported_as() == other.imported_as()
-            && self.source_volume.zip(other.source_volume).is_some_and(|(volume, other)| {
-                volume.id == other.id && other.created.is_some() && volume.created > other.created
-            })
+        if self.imported_as() != other.imported_as() {
+            return false;
+        }
+        let (Some(volume), Some(other)) = (self.source_volume, other.source_volume) else {
+            return false;
+        };
+
+        // A key is newer only if both creation times are known.
+        match (volume.created, other.created) {
+            (Some(created), Some(other_created)) => {
+                volume.id == other.id && created > other_created
+            }
+            _ => false,
+        }
     }
 
     /// Returns the key's status. `volume` is the key's volume, if `device` has it.

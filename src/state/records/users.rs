@@ -235,6 +235,9 @@ impl DeviceUsers {
         self.evict_entries(input.today());
 
         let has_event = |code: AuditCode| events.iter().any(|(event, _)| *event == code);
+        // A newly entitled user gets the existing keys only at the first report, or when a primary
+        // user begins on a device that knows no other person. Otherwise the user gets only later
+        // keys, so the keys must be rotated.
         let gets_existing_keys =
             is_first_report || (!has_others && has_event(AuditCode::PrimaryUserBegan));
         let mut needs_rotation = has_event(AuditCode::PrimaryUserEnded);

@@ -42,6 +42,7 @@ impl Batch<'_> {
             return self.refuse_foreign_record(context);
         };
 
+        // If the request id was reused or the lookup fails, the command is rejected as denied.
         if matches!(command.body, CommandBody::Deny { .. })
             && matches!(self.earlier_request(context), Ok(Some(_)))
         {

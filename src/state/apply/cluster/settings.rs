@@ -149,6 +149,8 @@ impl Batch<'_> {
                 session.claims.lacks_second_factor = new.requires_second_factor();
             }
 
+            // A change of the login settings ends every session, except the sessions of the authors
+            // and the sessions that have a certificate.
             let is_kept = !is_outdated || is_author || session.certificate.is_some();
             is_kept.then_some(session)
         })

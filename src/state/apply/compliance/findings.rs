@@ -166,7 +166,7 @@ impl Batch<'_> {
                 |volume| {
                     let has_open_finding =
                         volume.shared_key().is_some_and(|finding| !finding.is_dismissed);
-                    has_open_finding || !(is_new || volume.gone)
+                    has_open_finding || (!is_new && !volume.gone)
                 },
             );
         // If the number of machines reaches the limit, treat the key as shared. A single disk does

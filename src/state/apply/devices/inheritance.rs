@@ -321,7 +321,10 @@ impl Batch<'_> {
         // A restore may have lost the inheritance. The administrator must be able to repeat this
         // command before the device reports the volume again.
         let is_expected = self.meta.unconfirmed_restore().is_some();
-        if !(inherits || is_expected) || is_cloned(&self.txn, volume)? {
+        if !inherits && !is_expected {
+            return Err(Rejection::NothingInherited.into());
+        }
+        if is_cloned(&self.txn, volume)? {
             return Err(Rejection::NothingInherited.into());
         }
 

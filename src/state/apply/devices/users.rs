@@ -264,7 +264,11 @@ impl Batch<'_> {
         escrow: &Escrow,
         is_own_key: bool,
     ) -> Result<(), StoreError> {
-        if escrow.users.is_empty() || !(is_own_key || device.users.is_empty()) {
+        if escrow.users.is_empty() {
+            return Ok(());
+        }
+        // Only the escrow of the device's own key replaces users that the record already has.
+        if !is_own_key && !device.users.is_empty() {
             return Ok(());
         }
 

@@ -68,9 +68,15 @@ impl Batch<'_> {
             new.only_adds_claims() && self.meta.unconfirmed_restore().is_some();
         let is_reserved_id =
             id == DeviceId::SETUP_CHECK || (id.is_name_derived() && !may_precede_import);
+        if is_reserved_id {
+            return Err(Rejection::NotRegistrable.into());
+        }
+
+        // A certificate can be adopted only after a restore or for an unplaced device. Without a
+        // certificate, an assigned id cannot be registered.
         let may_register = if new.certificate.is_some() { may_adopt } else { !id.is_assigned() };
         let replaces_firmware = firmware.is_some() && stored_device.is_some() && is_fixed;
-        if is_reserved_id || !may_register || replaces_firmware {
+        if !may_register || replaces_firmware {
             return Err(Rejection::NotRegistrable.into());
         }
 

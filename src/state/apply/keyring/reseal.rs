@@ -18,17 +18,21 @@ impl Batch<'_> {
         context: &Context<'_>,
         reseal: &Reseal,
     ) -> RuleResult<Accepted> {
-        let earlier_request = self.earlier_request(context);
-        if !matches!(earlier_request, Ok(Some(_))) {
-            self.authorize(context, Right::ChangeKeyring)?;
-        }
-
-        if let Some(request) = earlier_request? {
-            let RememberedResponse::Resealed(count) = request.answer else {
-                return Err(Rejection::RequestIdReused.into());
-            };
-            return Ok(Accepted::Resealed { count });
-        }
+        match self.earlier_request(context) {
+            // A repeat is answered regardless of the actor's current rights.
+            Ok(Some(request)) => {
+                let RememberedResponse::Resealed(count) = request.answer else {
+                    return Err(Rejection::RequestIdReused.into());
+                };
+                return Ok(Accepted::Resealed { count });
+            }
+            Ok(None) => self.authorize(context, Right::ChangeKeyring)?,
+            // A failed authorization takes precedence over a reused request id or a failed lookup.
+            Err(error) => {
+                self.authorize(context, Right::ChangeKeyring)?;
+                return Err(error);
+            }
+        };
 
         for key in &reseal.keys {
             for sealed in [Some(&key.sealed), key.package.as_ref()].into_iter().flatten() {

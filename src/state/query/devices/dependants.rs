@@ -38,11 +38,13 @@ pub(in crate::query) fn dependant_blocker(
     // of `other` itself count as a substitute. A restriction that it has through a claim does not
     // count, because the claiming device can withdraw the claim later.
     let would_lose = |other: &Device, groups: &BTreeSet<GroupName>| {
-        Ok::<_, StoreError>(
-            !groups.is_subset(&groups_from(source, other.id)?)
-                || restrictions.lost.is_some() && other.lost.is_none()
-                || restrictions.unplaced && !is_unplaced(source, other.id)?,
-        )
+        let loses_group = !groups.is_subset(&groups_from(source, other.id)?);
+        let loses_lost_mark = restrictions.lost.is_some() && other.lost.is_none();
+        if loses_group || loses_lost_mark {
+            return Ok::<_, StoreError>(true);
+        }
+
+        Ok(restrictions.unplaced && !is_unplaced(source, other.id)?)
     };
 
     let policy = policy_from(source)?.map(|record| record.policy).unwrap_or_default();
@@ -152,6 +154,7 @@ fn has_user_among(
     let mut users = claims.users.entries.iter().zip(&restricted.entries);
     Ok(users.any(|(entry, restricted)| {
         let loses_key = restricted.assigned_keys.len() < entry.assigned_keys.len();
-        loses_key || restricted.is_removed && !entry.is_removed
+        let becomes_removed = restricted.is_removed && !entry.is_removed;
+        loses_key || becomes_removed
     }))
 }

@@ -222,6 +222,7 @@ fn computer_differences(
         }]);
     }
 
+    // An import can supply a missing host name, or add the domain to a name that has none.
     let mut differences = Vec::new();
     if let Some(new_name) = split_host_name(&new.host_name)
         && old_name.is_none_or(|old| old.domain.is_empty() && !new_name.domain.is_empty())

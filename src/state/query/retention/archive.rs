@@ -86,6 +86,10 @@ pub(crate) fn droppable_prefix_from(
 }
 
 fn is_delivered(forwarded: &Forwarded, destination: Destination, sequence: u64) -> bool {
+    // A record that the mail feed has passed is not delivered while its mail is pending.
+    if destination == Destination::Mail && forwarded.mail_pending.contains(&sequence) {
+        return false;
+    }
+
     sequence <= forwarded.last(destination)
-        && !(destination == Destination::Mail && forwarded.mail_pending.contains(&sequence))
 }

@@ -224,8 +224,11 @@ pub(crate) fn due_erasure_from(
 
     let forwarded = forwarded_from(source)?;
     let owes_mail = forwarded.mail_pending.first().is_some_and(|first| *first <= oldest.number);
+    // Every feed must have passed the erasure's number. The mail feed must also have no pending
+    // mail up to that number.
     let is_delivered = feeds.iter().all(|feed| {
-        oldest.number <= forwarded.last(*feed) && !(*feed == Destination::Mail && owes_mail)
+        let is_pending = *feed == Destination::Mail && owes_mail;
+        oldest.number <= forwarded.last(*feed) && !is_pending
     });
     Ok(is_delivered.then_some(oldest))
 }
