@@ -113,6 +113,8 @@ impl DeviceCursor {
 }
 
 impl Filter {
+    /// Returns true if the row meets every criterion that is set. Only an active device matches a
+    /// status or a reason code. A lost device matches the state `Lost` whatever its state is.
     pub(crate) fn matches(&self, row: Entry<'_>, domains: &UserDomains, now: Timestamp) -> bool {
         let is_active = row.state == DeviceState::Active;
         self.status.is_none_or(|status| is_active && row.status == status)

@@ -30,34 +30,49 @@ pub(crate) fn lines(
         keys.extend(query::imported_keys(store, device)?);
     }
 
-    keys.retain(|key| {
-        let is_exposed = key.rotation_due || key.disclosed_at.is_some();
-        key.replacement_due || (is_exposed && key.status.is_current())
-    });
+    keys.retain(must_be_replaced);
     let may_wait = device.volumes.iter().any(|volume| volume.rotation_deferrable);
     let rules = if may_wait { query::device_rules(store, device.id)? } else { Rules::default() };
 
     Ok(keys.into_iter().map(|key| key_line(key, device, &rules, users)).collect())
 }
 
+/// Returns true if the report lists the key.
+fn must_be_replaced(key: &KeySummary) -> bool {
+    // A disclosed imported key is listed until it is known to be gone from its volume.
+    if key.replacement_due {
+        return true;
+    }
+
+    // Any other key is listed only while it is current, and only if it was disclosed or its
+    // rotation is due.
+    key.status.is_current() && (key.rotation_due || key.disclosed_at.is_some())
+}
+
 /// Returns the cells for one key of `device` that must be replaced.
 fn key_line(key: KeySummary, device: &Device, rules: &Rules, users: &str) -> Vec<Cell> {
     let volume = device.volume(key.volume);
-    let pending = if key.device_denied {
-        None
-    } else {
-        volume.filter(|volume| key.rotation_due || volume.exposed.contains(&key.protector))
+
+    // The key's volume, if the agent has been asked to rotate or remove the key. The agent of a
+    // denied device cannot do either.
+    let volume_to_rotate = match volume {
+        _ if key.device_denied => None,
+        Some(volume) if key.rotation_due || volume.exposed.contains(&key.protector) => Some(volume),
+        _ => None,
     };
+
+    // A denial does not block the replacement of an imported key whose volume no agent has
+    // reported.
     let replacement = if key.device_denied && !key.volume_unreported {
         "blocked-while-denied"
-    } else if let Some(volume) = pending {
+    } else if let Some(volume) = volume_to_rotate {
         replacement_of(volume, rules)
     } else if key.replacement_due {
         "manual"
     } else {
         "immediate"
     };
-    let until = pending.and_then(|volume| volume.rotation_deferred_until(rules));
+    let until = volume_to_rotate.and_then(|volume| volume.rotation_deferred_until(rules));
 
     let letter = volume
         .and_then(|volume| volume.compliance.as_ref())
