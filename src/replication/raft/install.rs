@@ -34,7 +34,7 @@ impl PeerHandle {
         // fatal.
         let size_bytes = header.size_bytes;
         let needed = size_bytes.saturating_mul(INSTALL_AMPLIFICATION);
-        let free = self.0.inner.snapshots.free_bytes().map_err(|error| unavailable(&error))?;
+        let free = self.0.inner.snapshots.free_bytes().map_err(unavailable)?;
         if self.0.inner.link.disk_low() || free < needed {
             return Err(Status::resource_exhausted(Refusal::DiskLow.to_string()));
         }
@@ -65,13 +65,14 @@ impl PeerHandle {
             let install_result = peer.install(vote, meta, version, file.clone()).await;
 
             // Drop the staged state if it is still there. Raft does not install an outdated
-            // snapshot, and its staged state would otherwise stay on the disk.
+            // snapshot, and its staged state would otherwise stay on the disk. The cleanup also
+            // runs after a failed installation, so `install_result` is returned only afterwards.
             blocking(move || drop(peer.0.inner.snapshots.take_staged(&file)))
                 .await
-                .map_err(|error| unavailable(&error))?;
+                .map_err(unavailable)?;
             install_result
         });
-        task.await.map_err(|error| unavailable(&error))?
+        task.await.map_err(unavailable)?
     }
 
     /// Passes a verified snapshot to Raft, with the fields of its header.
@@ -89,20 +90,11 @@ impl PeerHandle {
             && file.meta().version == version;
         if !matches_header {
             let node = self.0.clone();
-            blocking(move || node.inner.snapshots.discard(&file))
-                .await
-                .map_err(|error| unavailable(&error))?;
+            blocking(move || node.inner.snapshots.discard(&file)).await.map_err(unavailable)?;
             return Err(malformed("the header of the snapshot does not describe its file"));
         }
 
-        let vote = self
-            .0
-            .inner
-            .link
-            .raft
-            .install(vote, meta, file)
-            .await
-            .map_err(|error| unavailable(&error))?;
+        let vote = self.0.inner.link.raft.install(vote, meta, file).await.map_err(unavailable)?;
         Ok(pb::InstallSnapshotResponse { vote: Some(vote_to_wire(&vote)) })
     }
 
@@ -119,8 +111,8 @@ impl PeerHandle {
         let store = Arc::clone(&node.inner.applied.state_store);
         let mut receiver = blocking(move || node.inner.snapshots.receiver(size_bytes, store))
             .await
-            .map_err(|error| unavailable(&error))?
-            .map_err(|error| unavailable(&error))?;
+            .map_err(unavailable)?
+            .map_err(unavailable)?;
 
         loop {
             let done = chunk.done;
@@ -129,13 +121,13 @@ impl PeerHandle {
                 Ok::<_, SnapshotError>(receiver)
             })
             .await
-            .map_err(|error| unavailable(&error))?
+            .map_err(unavailable)?
             .map_err(|error| self.on_receive_error(&error))?;
 
             if done {
                 return blocking(move || receiver.finish())
                     .await
-                    .map_err(|error| unavailable(&error))?
+                    .map_err(unavailable)?
                     .map_err(|error| self.on_receive_error(&error));
             }
 
@@ -146,7 +138,7 @@ impl PeerHandle {
             chunk = match next_chunk {
                 Ok(next) => next,
                 Err(status) => {
-                    blocking(move || drop(receiver)).await.map_err(|error| unavailable(&error))?;
+                    blocking(move || drop(receiver)).await.map_err(unavailable)?;
                     return Err(status);
                 }
             };
@@ -167,7 +159,7 @@ impl PeerHandle {
     }
 }
 
-fn unavailable(error: &dyn std::fmt::Display) -> Status {
+fn unavailable(error: impl std::fmt::Display) -> Status {
     Status::unavailable(error.to_string())
 }
 

@@ -40,7 +40,12 @@ pub(super) fn feed<T: Send, C: Send, E: From<C>>(
         let producer_result = send_all(batches.by_ref(), sender);
         let consumer_result =
             consumer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        Some(consumer_result.map_err(E::from).and(producer_result))
+
+        // If both stages have failed, the consumer's error is returned, as on a single thread.
+        match consumer_result {
+            Ok(()) => Some(producer_result),
+            Err(error) => Some(Err(E::from(error))),
+        }
     });
     if let Some(result) = concurrent_result {
         return result;

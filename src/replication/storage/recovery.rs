@@ -220,8 +220,9 @@ fn open_if_usable(
     // exception is a state store that is exactly at a snapshot's position: a snapshot received from
     // another node may extend past the end of the log, and is durable without the log.
     let from_snapshot = snapshots.all().iter().any(|file| file.meta().last == position);
-    let same_entry = index(position) != index(bounds.last) || position == bounds.last;
-    if (index(position) > index(bounds.last) || !same_entry) && !from_snapshot {
+    let is_past_log = index(position) > index(bounds.last);
+    let conflicts_with_log = index(position) == index(bounds.last) && position != bounds.last;
+    if (is_past_log || conflicts_with_log) && !from_snapshot {
         return Err(DiscardReason::AheadOfLog { view: position, log: bounds.last });
     }
 

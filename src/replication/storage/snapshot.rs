@@ -297,14 +297,16 @@ impl Snapshots {
     /// records. A file found to be damaged is removed from the list of snapshots.
     pub fn install(&self, file: &SnapshotFile, store: &StateStore) -> Result<(), SnapshotError> {
         let staged = match self.take_staged(file) {
-            Some(staged) => Ok(staged),
-            None => file.reader().and_then(|reader| self.stage(reader, store)),
+            Some(staged) => staged,
+            None => {
+                file.reader().and_then(|reader| self.stage(reader, store)).inspect_err(|error| {
+                    if matches!(error, SnapshotError::Damaged { .. }) {
+                        self.files.lock().retain(|published| published.path() != file.path());
+                    }
+                })?
+            }
         };
-        if matches!(staged, Err(SnapshotError::Damaged { .. })) {
-            self.files.lock().retain(|published| published.path() != file.path());
-        }
-
-        store.switch_to(staged?)?;
+        store.switch_to(staged)?;
 
         let mut files = self.files.lock();
         files.retain(|published| published.path() != file.path());

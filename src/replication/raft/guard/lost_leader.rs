@@ -98,7 +98,9 @@ impl ElectionSchedule {
             self.due = now + self.retry_interval.max(backoff);
         }
 
-        if now < self.due || (vote.committed && is_own) {
+        // A committed vote for this node means that this node has won the election.
+        let has_won = vote.committed && is_own;
+        if has_won || now < self.due {
             return ElectionStep::Wait;
         }
 

@@ -63,7 +63,12 @@ pub(crate) async fn watch(node: Node) {
 
         let knows_leader = node.known_leader(&node.inner.link.raft.current_metrics()).is_some();
         let is_recorded = *recorded == own_member;
-        if now < next_attempt || (knows_leader && is_recorded && is_unique) {
+        let needs_announcement = !knows_leader || !is_recorded;
+        // The check for a duplicate runs at least once, and again before every announcement.
+        if is_unique && !needs_announcement {
+            continue;
+        }
+        if now < next_attempt {
             continue;
         }
 
@@ -78,7 +83,7 @@ pub(crate) async fn watch(node: Node) {
             return;
         }
         is_unique = true;
-        if knows_leader && is_recorded {
+        if !needs_announcement {
             continue;
         }
 
@@ -136,33 +141,50 @@ async fn announce_address(
     let link = &node.inner.link;
     let change = Change::Relocate(own_member.clone());
 
-    let mut answer = if members.len() > 1 { Err(None) } else { Ok(()) };
-    for member in members.iter().filter(|member| member.id != own_member.id) {
-        let Ok(mut client) = link.peers.client(member, ConnectionClass::Control) else { continue };
+    // If this node is the only member, there is no other member to ask.
+    if members.len() > 1 {
+        ask_other_members(node, own_member.id, members, &change).await?;
+    }
 
-        let mut request: Request<pb::MembershipRequest> = Request::new(change_to_wire(&change));
+    if link.raft.is_leader() {
+        link.change_here(change).await.map_err(|error| {
+            Some(AddressRefusal { node: own_member.id, reason: error.into_reason() })
+        })?;
+    }
+
+    Ok(())
+}
+
+/// Sends `change` to each other member in turn, until one member accepts it.
+///
+/// # Errors
+/// Returns the last refusal, or `None` if no member has accepted or refused the change.
+async fn ask_other_members(
+    node: &Node,
+    own_id: NodeId,
+    members: &[Member],
+    change: &Change,
+) -> Result<(), Option<AddressRefusal>> {
+    let peers = &node.inner.link.peers;
+
+    let mut last_refusal = None;
+    for member in members.iter().filter(|member| member.id != own_id) {
+        let Ok(mut client) = peers.client(member, ConnectionClass::Control) else { continue };
+
+        let mut request: Request<pb::MembershipRequest> = Request::new(change_to_wire(change));
         request.set_timeout(ANNOUNCE_TIMEOUT);
         match client.membership(request).await {
-            Ok(_) => {
-                answer = Ok(());
-                break;
-            }
+            Ok(_) => return Ok(()),
             Err(status) if status.code() == Code::FailedPrecondition => {
                 let reason = status.message().to_owned();
-                answer = Err(Some(AddressRefusal { node: member.id, reason }));
+                last_refusal = Some(AddressRefusal { node: member.id, reason });
             }
             // The member is not the leader, or is unreachable.
             Err(_) => {}
         }
     }
 
-    if answer.is_ok() && link.raft.is_leader() {
-        link.change_here(change).await.map_err(|error| {
-            Some(AddressRefusal { node: own_member.id, reason: error.into_reason() })
-        })?;
-    }
-
-    answer
+    Err(last_refusal)
 }
 
 /// Writes the members' addresses to the data directory if they have changed.

@@ -109,8 +109,11 @@ impl PeerHandle {
         }
 
         let knows_members = metrics.membership_config.get_node(&identity.id.get()).is_some();
-        let requires_membership =
-            call == Call::MembersOnly || (call == Call::Status && knows_members);
+        let requires_membership = match call {
+            Call::Handshake | Call::Consensus => false,
+            Call::Status => knows_members,
+            Call::MembersOnly => true,
+        };
         match metrics.membership_config.get_node(&sender.id.get()) {
             Some(member) if member.incarnation != sender.incarnation => {
                 Err(PeerRefusal::SenderIncarnation(sender.id))

@@ -286,7 +286,8 @@ impl KeyIndex {
         );
 
         // If the next entry is in the same chunk, encode it again relative to the new entry.
-        if let Some(next) = pop_entry(&mut after).and(next) {
+        let is_next_in_chunk = pop_entry(&mut after).is_some();
+        if is_next_in_chunk && let Some(next) = next {
             // The slice is never out of range, because `common_after` counts bytes of this prefix.
             push_entry(
                 &mut encoded,

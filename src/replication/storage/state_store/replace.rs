@@ -141,6 +141,8 @@ impl StateStore {
 /// Closes an engine that is no longer needed and deletes its files. After a failure, the next open
 /// cleans up.
 fn discard(engine: Box<dyn Engine>, store_dir: Option<&StoreDir>) {
+    // The files are deleted even if closing fails. If both steps fail, only the error from closing
+    // is logged.
     let close_result = engine.close().map_err(StateStoreError::from);
     let remove_result = store_dir.map_or(Ok(()), StoreDir::remove_engine);
     if let Err(error) = close_result.and(remove_result) {

@@ -221,6 +221,7 @@ impl Shared {
             self.publish_durable(&self.index.lock());
         }
 
+        // Every job receives the result, even after a failure, and does not wait for maintenance.
         for job in group {
             let (Job::Append { done, .. }
             | Job::Vote { done, .. }

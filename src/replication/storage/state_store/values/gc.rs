@@ -35,6 +35,11 @@ pub(super) const fn next_generation(file: u32) -> u32 {
     (file | ((1 << GENERATION_BITS) - 1)).saturating_add(1)
 }
 
+/// Returns true if `file` belongs to an older generation than the file `last`.
+const fn is_older_generation(file: u32, last: u32) -> bool {
+    next_generation(file) <= last
+}
+
 /// The state of one garbage collection pass over the value log's index.
 #[derive(Debug, Clone, Default)]
 pub(super) struct GcPass {
@@ -72,14 +77,14 @@ impl GcPass {
                 .filter(|file| *file < last)
                 .map(|file| (file, 0))
                 .collect();
-            let older_files = self.used.keys().filter(|file| next_generation(**file) <= last);
-            self.is_purging = older_files.clone().next().is_some();
-            self.victims.extend(older_files);
+            self.is_purging = self.has_older_files(last);
+            self.victims.extend(self.used.keys().filter(|file| is_older_generation(**file, last)));
             self.next = (!self.used.is_empty()).then(Bytes::new);
         }
 
-        let is_purge_due =
-            self.used.keys().next().is_some_and(|file| next_generation(*file) <= last);
+        // This differs from `is_purging` if a new generation has begun during the pass. The scan
+        // then speeds up at once, but only the next pass selects all older files as victims.
+        let is_purge_due = self.has_older_files(last);
         let due_bytes = if is_purge_due { garbage_bytes.max(written_bytes) } else { garbage_bytes };
 
         let mut moved_values = Vec::new();
@@ -116,6 +121,11 @@ impl GcPass {
             }
         }
         Ok(moved_values)
+    }
+
+    /// Returns true if the pass covers a file of an older generation than the file `last`.
+    fn has_older_files(&self, last: u32) -> bool {
+        self.used.keys().next().is_some_and(|oldest| is_older_generation(*oldest, last))
     }
 
     /// Called after the flush. At the end of a pass, deletes the files that the pass has emptied
