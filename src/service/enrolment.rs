@@ -233,14 +233,17 @@ impl EnrolmentService {
             old_not_after: caller.not_after(),
             expired: false,
         });
-        let result = self.commit_certificate(permit.into(), request_id, body).await;
-
-        match &result {
-            Ok(_) => self.context.counters().count_renewal(),
-            Err(ServiceError::Rejected(_)) => self.context.counters().count_refused_enrolment(),
-            Err(_) => {}
+        match self.commit_certificate(permit.into(), request_id, body).await {
+            Ok(committed) => {
+                self.context.counters().count_renewal();
+                Ok(committed.certificate)
+            }
+            Err(error @ ServiceError::Rejected(_)) => {
+                self.context.counters().count_refused_enrolment();
+                Err(error)
+            }
+            Err(error) => Err(error),
         }
-        Ok(result?.certificate)
     }
 
     /// Rejects a renewal for a device id that several machines share, as the state machine would.

@@ -190,6 +190,7 @@ impl Context {
             self.count_unauthenticated(None, "Clock", "CLOCK_AHEAD");
         }
 
+        // A failed proposal may refund reservations, so they are settled before an error returns.
         reservations.charge_outcome(&applied);
         let Applied { position, audit, outcome, .. } = applied?;
         Ok(ProposalResult { position, audit, accepted: outcome? })

@@ -208,20 +208,22 @@ impl Context {
         let Some(batch) = self.refusals.begin_batch() else { return Ok(()) };
 
         let body = CommandBody::Refusals(batch.counts);
-        let result = self.propose_as(self.node_proposer(), batch.request_id, body).await;
-        match result {
-            // Discard the batch if it was committed, rejected or invalid. A retry of a rejected or
-            // invalid batch would fail again, and would block all later batches.
-            Ok(_)
-            | Err(
-                ServiceError::Rejected(_)
-                | ServiceError::Raft(RaftError::Refused(Refusal::Unreadable)),
-            ) => self.refusals.finish_batch(),
-            Err(_) => {}
+        match self.propose_as(self.node_proposer(), batch.request_id, body).await {
+            Ok(_) => {
+                self.refusals.finish_batch();
+                Ok(())
+            }
+            // Discard a rejected or invalid batch. A retry would fail again, and would block all
+            // later batches.
+            Err(
+                error @ (ServiceError::Rejected(_)
+                | ServiceError::Raft(RaftError::Refused(Refusal::Unreadable))),
+            ) => {
+                self.refusals.finish_batch();
+                Err(error)
+            }
+            Err(error) => Err(error),
         }
-
-        result?;
-        Ok(())
     }
 }
 

@@ -56,12 +56,17 @@ impl Context {
         let result =
             self.enqueue_check_in(check_in).await.unwrap_or(Err(RaftError::OutcomeUnknown));
 
-        // Refund the rate limit only if the check-in was certainly not stored.
-        if result.as_ref().is_err_and(|error| *error != RaftError::OutcomeUnknown) {
-            reservation.refund();
-        }
+        let StoredCheckIn { accepted, position } = match result {
+            Ok(Some(stored)) => stored,
+            Ok(None) => return Ok(None),
+            // The check-in may have been stored, so the rate limit is not refunded.
+            Err(error @ RaftError::OutcomeUnknown) => return Err(error.into()),
+            Err(error) => {
+                reservation.refund();
+                return Err(error.into());
+            }
+        };
 
-        let Some(StoredCheckIn { accepted, position }) = result? else { return Ok(None) };
         let response =
             self.report_response(permit, device, may_encrypt, accepted, position).await?;
         Ok(Some(response))
@@ -87,26 +92,24 @@ impl Context {
         let body = CommandBody::CheckIns(check_ins);
         let answer = self.propose_as(self.node_proposer(), new_request_id(), body).await;
 
-        // `Err(Some(_))` passes a Raft error on to every device. `Err(None)` makes every device
-        // send a full report.
-        let mut results = match answer {
-            Ok(ProposalResult { accepted: Accepted::CheckedIn(results), position, .. }) => {
-                Ok(results.into_iter().map(move |accepted| StoredCheckIn { accepted, position }))
-            }
-            Err(ServiceError::Raft(error)) => Err(Some(error)),
+        let results: Vec<CheckInResult> = match answer {
+            Ok(ProposalResult { accepted: Accepted::CheckedIn(results), position, .. }) => results
+                .into_iter()
+                .map(|accepted| match accepted {
+                    Accepted::Nothing => Ok(None),
+                    accepted => Ok(Some(StoredCheckIn { accepted, position })),
+                })
+                .collect(),
+            Err(ServiceError::Raft(error)) => senders.iter().map(|_| Err(error.clone())).collect(),
             // The state machine has already audited its rejection of this node's command, so no
             // error is passed on.
-            Ok(_) | Err(_) => Err(None),
+            Ok(_) | Err(_) => Vec::new(),
         };
 
+        let mut results = results.into_iter();
         for sender in senders {
-            let result = match &mut results {
-                Ok(results) => {
-                    Ok(results.next().filter(|stored| stored.accepted != Accepted::Nothing))
-                }
-                Err(Some(error)) => Err(error.clone()),
-                Err(None) => Ok(None),
-            };
+            // A device without a result has to send a full report.
+            let result = results.next().unwrap_or(Ok(None));
             // Sending fails only if the call was cancelled, and then nobody needs the result.
             drop(sender.send(result));
         }

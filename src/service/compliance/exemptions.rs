@@ -79,6 +79,8 @@ impl Context {
             let domains = query::user_domains(view)?;
             let mut exemptions = Vec::new();
             for exemption in query::exemptions(view, after.as_ref(), max_scanned)? {
+                // Every filter that is set must match. The device filter excludes exemptions whose
+                // subject is a user.
                 let is_selected = exemptions.len() < limit
                     && (!filter.waiting || exemption.is_waiting(now))
                     && filter.user.as_ref().is_none_or(|user| exemption.is_for(user, &domains))

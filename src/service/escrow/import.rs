@@ -359,9 +359,8 @@ fn possible_duplicates(
     let mut candidates = keys_by_id(view, protector)?;
     if is_derived_id(protector) || candidates.is_empty() {
         for key_ref in query::keys_of_device(view, device, MAX_COMPARED_KEYS)? {
-            if key_ref.protector != protector
-                && (is_derived_id(protector) || is_derived_id(key_ref.protector))
-            {
+            let is_either_derived = is_derived_id(protector) || is_derived_id(key_ref.protector);
+            if key_ref.protector != protector && is_either_derived {
                 candidates.extend(query::sealed_key(view, key_ref)?);
             }
         }
@@ -424,12 +423,13 @@ fn compare(
     // is then stored a second time, because the id is bound into the ciphertext.
     let gains_id = !is_derived_id(new.protector)
         && matches.iter().all(|stored| is_derived_id(stored.at.protector));
-    let outcome = if matches.is_empty() && is_taken {
-        ImportOutcome::Different
-    } else if !matches.is_empty() && !gains_id {
-        ImportOutcome::Duplicate
-    } else {
-        ImportOutcome::Stored
+    let is_known = !matches.is_empty();
+    let outcome = match is_known {
+        true if gains_id => ImportOutcome::Stored,
+        true => ImportOutcome::Duplicate,
+        // Another key has already been imported under this id.
+        false if is_taken => ImportOutcome::Different,
+        false => ImportOutcome::Stored,
     };
 
     // Only an imported key can be amended. Prefer a key with a real id, because `false` sorts

@@ -120,6 +120,8 @@ impl UnsealCommand {
             });
             let mut exit = pin!(self.wait_for_exit(group.leader()));
             tokio::select! {
+                // Wait for the exit even if reading has failed. A read error takes precedence over
+                // an error from waiting.
                 read_result = &mut reading => read_result.and(exit.await)?,
                 exit_result = &mut exit => {
                     exit_result?;

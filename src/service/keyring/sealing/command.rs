@@ -69,7 +69,7 @@ pub async fn run_unseal_command(
     }
 
     // Read the seal state before and after the command. If it changes while the command runs, the
-    // root key is discarded.
+    // root key is discarded, and a failure of the command is ignored.
     let Some(confirmed_target) = unseal_target(context)? else {
         return Ok(CommandOutcome::NotNeeded);
     };
