@@ -95,9 +95,9 @@ impl DirectoryImporter {
 
         let dns_name = attribute_text("dnshostname").unwrap_or_default();
         let host = dns_name.split_once('.').map_or(dns_name, |(host, _)| host);
-        if is_service
-            || !(has_class(&entry, "computer") || account.ends_with('$') || !host.is_empty())
-        {
+        let is_computer =
+            has_class(&entry, "computer") || account.ends_with('$') || !host.is_empty();
+        if is_service || !is_computer {
             return;
         }
 

@@ -203,7 +203,9 @@ pub(super) fn names_other_id(label: &str) -> bool {
 pub(super) fn is_host_name(text: &str) -> bool {
     text.contains(char::is_alphabetic)
         && text.chars().all(|c| c.is_alphanumeric() || "-_.$\\".contains(c))
-        && !(is_record(text) || names::flag(text).is_some() || text == "NULL")
+        && !is_record(text)
+        && names::flag(text).is_none()
+        && text != "NULL"
 }
 
 /// Returns the user in a cell; `None` for a placeholder, a list of users or any other text.

@@ -48,6 +48,8 @@ pub(super) fn read(
             .deserialize(&mut input)
             .and_then(|value| objects.add_value(value).map_err(Error::custom));
 
+        // The importer stops the parser with an error when it records a fault. The fault holds the
+        // reason, so the fault takes precedence over the parser's error.
         if let Some(problem) = objects.fault.take() {
             return Err(objects.error(problem));
         }

@@ -31,7 +31,8 @@ impl DerefMut for Buffer {
 }
 
 impl Buffer {
-    fn reserve(&mut self, len: usize) {
+    /// Ensures that the buffer has the capacity for `len` bytes in total.
+    pub(super) fn reserve(&mut self, len: usize) {
         if len > self.0.capacity() {
             // Grow by hand, so that the old allocation is wiped when it is dropped. The vector's
             // own growth would leave a copy of the keys in freed memory.

@@ -57,10 +57,7 @@ impl Runs {
     /// Returns a reader of all runs and of the newest frames, which are still in `buffer`.
     pub(super) fn merge_with(&self, buffer: &Buffer) -> io::Result<Merge<'_>> {
         let mut block = Buffer::default();
-
-        // Resizing and clearing reserves the capacity for all frames at once.
-        block.resize(buffer.len());
-        block.clear();
+        block.reserve(buffer.len());
         for frame in buffer.sorted_frames() {
             block.append(frame);
         }
@@ -160,7 +157,9 @@ impl Level {
 
     fn merge_into(self, next: &mut Self) -> io::Result<()> {
         let mut merge = Merge::new(self.cursors())?;
-        while merge.pop(|block, frame| next.write(frame.bytes(block)))?.is_some() {}
+        while merge.has_frames() {
+            merge.pop(|block, frame| next.write(frame.bytes(block)))?;
+        }
         next.end_run()
     }
 }
@@ -246,6 +245,10 @@ impl<'a> Merge<'a> {
         }
 
         Ok(Self(heap))
+    }
+
+    fn has_frames(&self) -> bool {
+        !self.0.is_empty()
     }
 
     /// Passes the next frame and its block to `take`. Returns `None` after the last frame.

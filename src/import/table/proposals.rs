@@ -178,14 +178,24 @@ impl Column {
 
     /// Returns how much a column of text looks like the names of computers; `None` if it does not.
     fn computer_points(&self, rows: usize) -> Option<usize> {
-        let is_other =
-            [USER_WORDS, SERIAL_WORDS, OTHER_WORDS].iter().any(|words| self.mentions(words));
+        // The column's name must not suggest another kind of value.
+        if [USER_WORDS, SERIAL_WORDS, OTHER_WORDS].iter().any(|words| self.mentions(words)) {
+            return None;
+        }
+
+        // The values must look like host names, unless the column is named like "computer name".
         let is_named = self.mentions(COMPUTER_WORDS) && !self.last_name().ends_with("id");
         let has_name = self.mentions(NAME_WORDS);
-        let varies = self.distinct.len() > 1 || rows == 1 || is_named;
         let fits = self.mostly_has(Shape::HostName) || (is_named && has_name);
+        if !fits {
+            return None;
+        }
+
+        // The values of several rows must differ, unless the column's name mentions a computer. In
+        // either case, the average value must not occur with too many keys.
+        let varies = self.distinct.len() > 1 || rows == 1 || is_named;
         let is_rare = self.filled <= MAX_KEYS_PER_NAME * self.distinct.len();
-        if is_other || !fits || !varies || !is_rare {
+        if !varies || !is_rare {
             return None;
         }
 
