@@ -44,6 +44,7 @@ use crate::volume::{Change, KeyName, KeyVerification, Volume, VolumeProvider};
 pub use secrets::{
     AdminKeyStatus, RegularUnlock, SavedKey, UnlockAvailability, UnlockInput, UnlockProvider,
 };
+pub(crate) use status::NO_ERROR_CODE;
 pub use status::{VolumeReport, WaitReason};
 
 /// Maximum number of consecutive steps for one volume. Every step makes progress, and a new key
@@ -351,8 +352,8 @@ where
             }
 
             // A key that was just spooled is sent immediately if the servers are reachable.
-            let are_servers_reachable = matches!(delivery, Ok(false));
-            if !progress || !are_servers_reachable || deliveries == MAX_DELIVERIES {
+            let Ok(are_servers_unavailable) = delivery else { return Ok(reports) };
+            if !progress || are_servers_unavailable || deliveries == MAX_DELIVERIES {
                 return Ok(reports);
             }
         }

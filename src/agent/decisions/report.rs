@@ -14,7 +14,7 @@ use holdfast_core::domain::{DeviceId, Login, VolumeFailure, VolumeId, limits};
 use holdfast_proto::v1;
 
 pub(crate) use self::findings::reported_findings;
-use crate::decisions::reconciler::VolumeReport;
+use crate::decisions::reconciler::{NO_ERROR_CODE, VolumeReport};
 use crate::platform::machine::DeviceProfile;
 use crate::state::unlock_changes::unlock_method;
 use crate::volume::{
@@ -139,10 +139,13 @@ fn compliance_of(
     let has_agent_key = protectors.clone().any(|protector| protector.own.is_some());
     let is_identified = report.is_some() || has_agent_key || !protectors.clone().any(is_anonymous);
 
-    // A suspended volume does not count as protected, but its verified key still works.
-    let has_working_key = report.is_some_and(|report| {
-        report.protected || (volume.state == VolumeState::Suspended && !report.key_lost)
-    });
+    // Only a managed volume, which has a report, offers a TPM repair. The digest 0 means that the
+    // agent can replace no enrolment.
+    let stale_tpm_digest = match report {
+        Some(_) => volume.stale_tpm_digest().unwrap_or(0),
+        None => 0,
+    };
+
     let is_luks1 = volume.state.is_luks1();
     let is_inspected = encryption_state(&volume.state) != v1::EncryptionState::Unknown && !is_luks1;
 
@@ -161,14 +164,14 @@ fn compliance_of(
         recovery_keys_complete: is_inspected
             && is_identified
             && keys.len() <= limits::MAX_VOLUME_RECOVERY_KEYS,
-        stale_tpm_digest: report.and(volume.stale_tpm_digest()).unwrap_or(0),
+        stale_tpm_digest,
         findings: reported_findings(volume),
         volume_key_hash: volume.volume_key_hash.unwrap_or(0),
         failure: most_serious_failure(volume, report).map(|failure| v1::VolumeFailure {
             code: failure.code,
             text: failure.text.to_string(),
         }),
-        verified_key: if has_working_key { report.and_then(verified_key) } else { None },
+        verified_key: report.and_then(|report| verified_key(volume, report)),
     })
 }
 
@@ -200,16 +203,17 @@ fn unlock_methods(volume: &Volume) -> BTreeSet<v1::UnlockMethod> {
 
 /// Returns the most serious problem of the volume.
 fn most_serious_failure(volume: &Volume, report: Option<&VolumeReport>) -> Option<VolumeFailure> {
+    let without_code = |text: &str| VolumeFailure::lossy(NO_ERROR_CODE, text);
     let other_failure = report
         .and_then(|report| report.waiting.failure())
-        .or_else(|| volume.state.problem().map(|reason| VolumeFailure::lossy(0, &reason)))
-        .or_else(|| volume.tpm_finding().map(|finding| VolumeFailure::lossy(0, &finding)));
+        .or_else(|| volume.state.problem().map(|reason| without_code(&reason)))
+        .or_else(|| volume.tpm_finding().map(|finding| without_code(&finding)));
 
     // A current finding is preferred to a remembered one (`false` sorts first). It outranks any
     // other failure, unless it only says that something was not examined.
     match volume.findings.iter().min_by_key(|finding| finding.is_remembered) {
         Some(finding) if finding.kind != FindingKind::Unexamined || other_failure.is_none() => {
-            Some(VolumeFailure::lossy(0, &finding.text))
+            Some(without_code(&finding.text))
         }
         _ => other_failure,
     }
@@ -262,7 +266,14 @@ fn recovery_key(protector: &Protector) -> Option<String> {
     }
 }
 
-fn verified_key(report: &VolumeReport) -> Option<v1::VerifiedKey> {
+fn verified_key(volume: &Volume, report: &VolumeReport) -> Option<v1::VerifiedKey> {
+    // A suspended volume does not count as protected, but its verified key still works.
+    let has_working_key =
+        report.protected || (volume.state == VolumeState::Suspended && !report.key_lost);
+    if !has_working_key {
+        return None;
+    }
+
     Some(v1::VerifiedKey {
         protector_id: report.key_id?.to_string(),
         version: report.version,

@@ -295,7 +295,9 @@ impl Agent {
         };
 
         let previous_notice = std::mem::replace(&mut self.status.lock().notice, notice.clone());
-        if let Some(notice) = notice.filter(|notice| previous_notice.as_ref() != Some(notice)) {
+        if notice != previous_notice
+            && let Some(notice) = notice
+        {
             tracing::warn!(event = "agent.mbam_policy_present", "{notice}");
         }
     }
@@ -311,7 +313,10 @@ impl Agent {
         self.publish_certificate(certificate.as_ref());
 
         let was_certificate_needed = self.link.needs_new_certificate();
+        // A failed reconciliation is returned only after the bindings and the unlock changes have
+        // been handled and the connection is closed. If it is repeated, the last result counts.
         let mut reconciliation = self.reconcile(report).await;
+
         // If the response to this round's report requested a new certificate, get it now, unless a
         // volume is being encrypted. If that changes the device id, reconcile again under the new
         // id.

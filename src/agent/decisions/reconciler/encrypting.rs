@@ -58,14 +58,12 @@ impl Encryptions {
 
         let task = self.tasks.spawn(async move {
             let note_progress = move |progress| *task_progress.lock() = progress;
-            let mut result = provider.resume_encryption(&path, &unlock, &note_progress).await;
-            // The new header could not hold the tokens during the encryption, so `recover` writes
-            // them now.
-            if result.is_ok()
-                && let Err(error) = provider.recover(&path).await
-            {
-                result = Err(error);
-            }
+            let result = match provider.resume_encryption(&path, &unlock, &note_progress).await {
+                // The new header could not hold the tokens during the encryption, so `recover`
+                // writes them now.
+                Ok(()) => provider.recover(&path).await.map(drop),
+                Err(error) => Err(error),
+            };
             EncryptionOutcome { volume: id, result }
         });
 

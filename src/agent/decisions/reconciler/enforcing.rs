@@ -134,11 +134,12 @@ where
     /// Returns the volume's key if it is verified, is the servers' newest, and has a receipt.
     pub(super) fn escrowed_key(&self, id: VolumeId) -> Result<Option<EscrowedKey>, ReconcileError> {
         let record = self.record(id, None);
-        let verified_id = record.verification.as_ref().map(|verification| verification.protector);
-        let newest = record.receipt.filter(|newest| Some(*newest) == verified_id);
+        let Some(key) = self.parts.spool.escrowed_key(id, record.known())? else { return Ok(None) };
+        let Some(verification) = &record.verification else { return Ok(None) };
 
-        let key = self.parts.spool.escrowed_key(id, record.known())?;
-        Ok(key.filter(|key| Some(key.protector()) == newest))
+        let is_verified = verification.protector == key.protector();
+        let is_newest = record.receipt == Some(key.protector());
+        Ok((is_verified && is_newest).then_some(key))
     }
 
     /// Enforces the policy on a volume whose key needs no further step, and returns its report.
@@ -149,18 +150,10 @@ where
     ) -> Result<VolumeReport, ReconcileError> {
         self.wipe_secrets(volume, id);
 
-        let foreign_outcome = match self.escrow_foreign_keys(volume, id).await {
-            Ok(()) => self.remove_foreign_keys(volume, id).await,
-            Err(error) => Err(error),
-        };
-        let outcome = match self.enforce_once(volume, id).await {
-            Ok(WaitReason::Nothing) => foreign_outcome,
-            more_urgent => more_urgent,
-        };
-
-        let waiting = match outcome {
+        let waiting = match self.handle_foreign_keys_and_enforce(volume, id).await {
+            Ok(waiting) => waiting,
             Err(error) if error.is_volume_specific() => WaitReason::after(&error),
-            other => other?,
+            Err(error) => return Err(error),
         };
 
         if matches!(waiting, WaitReason::Refused { .. }) {
@@ -192,6 +185,24 @@ where
             ) => self.report(volume, id, (*progress).into()),
             (_, waiting) => self.report(&volume_after, id, waiting),
         })
+    }
+
+    /// Escrows and removes foreign keys, then enforces the policy even if that has failed. The
+    /// outcome for the foreign keys is returned only if the enforcement has nothing to report.
+    async fn handle_foreign_keys_and_enforce(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<WaitReason, ReconcileError> {
+        let foreign_outcome = match self.escrow_foreign_keys(volume, id).await {
+            Ok(()) => self.remove_foreign_keys(volume, id).await,
+            Err(error) => Err(error),
+        };
+
+        match self.enforce_once(volume, id).await? {
+            WaitReason::Nothing => foreign_outcome,
+            more_urgent => Ok(more_urgent),
+        }
     }
 
     async fn enforce_once(

@@ -53,7 +53,7 @@ where
         let mut record = self.record(id, None);
         record.foreign_receipts.retain(|key, _| present_keys.contains(key));
 
-        let mut outcome = Ok(());
+        let mut last_error = None;
         for key in present_keys {
             let last_receipt_ms = record.foreign_receipts.get(&key).copied();
             if let Some(receipt_ms) = last_receipt_ms
@@ -66,13 +66,13 @@ where
                 Ok(()) => {
                     record.foreign_receipts.insert(key, now.as_millis());
                 }
-                Err(error) if last_receipt_ms.is_none() => outcome = Err(error),
+                Err(error) if last_receipt_ms.is_none() => last_error = Some(error),
                 Err(error) => tracing::info!(%error, "the next round renews the receipt"),
             }
         }
 
         self.parts.volume_store.put(record)?;
-        outcome
+        last_error.map_or(Ok(()), Err)
     }
 
     /// Reads a foreign password, sends it, and verifies the receipt.

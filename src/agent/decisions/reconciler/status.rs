@@ -67,7 +67,7 @@ impl From<Progress> for WaitReason {
 }
 
 /// The code of a failure that has no Windows error code.
-const NO_ERROR_CODE: u32 = 0;
+pub(crate) const NO_ERROR_CODE: u32 = 0;
 
 /// The description of a volume that is waiting for a PIN.
 const PIN_MESSAGE: &str = "it is waiting for the user to choose a startup PIN";

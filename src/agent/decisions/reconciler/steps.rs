@@ -58,18 +58,15 @@ where
                 let plaintext = self.key_in_memory(id)?;
                 let key = &plaintext.key;
                 let name = plaintext.name;
-                let result = self.parts.provider.add_recovery_key(path, &unlock, key, name).await;
-
-                // The key has just been written to a new slot and must be verified there. Any
-                // earlier verification was of a slot that has since been removed.
-                if result.is_ok()
-                    && let Some(plaintext) = self.keys_in_memory.get_mut(&id)
-                {
-                    plaintext.verification = None;
-                }
-
-                match result {
-                    Ok(()) => Ok(()),
+                match self.parts.provider.add_recovery_key(path, &unlock, key, name).await {
+                    Ok(()) => {
+                        // The key has just been written to a new slot and must be verified there.
+                        // Any earlier verification was of a slot that has since been removed.
+                        if let Some(plaintext) = self.keys_in_memory.get_mut(&id) {
+                            plaintext.verification = None;
+                        }
+                        Ok(())
+                    }
                     Err(error) => self.fail_with_key(id, error),
                 }
             }
@@ -328,15 +325,18 @@ where
         let kind = self.options.key_kind;
         let taken_ids = &self.taken_ids;
         let new_key = self.parts.provider.new_key(&volume.path, kind, version, taken_ids).await;
-        // If Windows refuses to add the agent's key, escrow the foreign recovery passwords: they
-        // are then the only keys that the help desk can give out.
-        if new_key.is_err()
-            && let Err(error) = self.escrow_foreign_keys(volume, id).await
-        {
-            tracing::info!(%error, "the next round tries again");
-        }
+        let NewKey { name, key, package } = match new_key {
+            Ok(new_key) => new_key,
+            Err(key_error) => {
+                // If Windows refuses to add the agent's key, escrow the foreign recovery passwords:
+                // they are then the only keys that the help desk can give out.
+                if let Err(error) = self.escrow_foreign_keys(volume, id).await {
+                    tracing::info!(%error, "the next round tries again");
+                }
+                return Err(key_error.into());
+            }
+        };
 
-        let NewKey { name, key, package } = new_key?;
         let escrow = self.new_escrow(volume, id, name.id, observed.server_version);
         let sealed = self.parts.servers.encrypt_key(&escrow, &key, package.as_ref()).await?;
 

@@ -128,6 +128,9 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
             return Ok(blocked(NEEDS_PASSWORD));
         }
 
+        // The system volume needs a PIN if it had a secret or a token before, or if a policy
+        // requires a PIN. Without that need, the agent adds an unlock method only if it has seen
+        // the previous method or the policy prescribes one.
         let needs_pin = self.is_system()
             && (history.had_secret() || history.had_token() || self.lacks_pin()?);
         let is_prescribed =

@@ -194,6 +194,7 @@ impl Luks2 {
         metadata: &Metadata,
         header: &Header,
     ) {
+        // The file is assumed to exist if its existence cannot be checked.
         let has_file = !matches!(self.options.installer_key.try_exists(), Ok(false));
         let InstallerSlots { known, unexamined } = InstallerSlots::read(metadata, header, has_file);
 

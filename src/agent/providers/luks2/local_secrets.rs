@@ -174,7 +174,7 @@ impl Luks2 {
         slot: Option<u8>,
         secret: &UnlockSecret,
     ) -> Result<bool, VolumeError> {
-        let mut outcome = Ok(false);
+        let mut memory_error = None;
         // Each slot is tested separately, because cryptsetup does not report which one opened.
         for slot in slot.map_or_else(|| volume.metadata.prompt_slots(), |slot| [slot].into()) {
             match self.opens_slot(volume, slot, secret).await {
@@ -183,12 +183,12 @@ impl Luks2 {
 
                 // Another slot may need less memory, so this error is returned only if no slot
                 // opens.
-                Err(error @ VolumeError::OutOfMemory { .. }) => outcome = Err(error),
+                Err(error @ VolumeError::OutOfMemory { .. }) => memory_error = Some(error),
                 Err(error) => return Err(error),
             }
         }
 
-        outcome
+        memory_error.map_or(Ok(false), Err)
     }
 
     /// Tests a secret against a slot. If the secret was tested against this slot before, returns

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Agent;
 use super::reporting::Reconciled;
-use crate::decisions::reconciler::{ReconcileError, VolumeReport};
+use crate::decisions::reconciler::{NO_ERROR_CODE, ReconcileError, VolumeReport};
 use crate::decisions::status::{BindingSummary, Component};
 use crate::state::unlock_changes::Author;
 use crate::volume::binding::{
@@ -351,6 +351,9 @@ impl Agent {
                 .iter()
                 .filter_map(|binding| binding.urls.as_ref())
                 .any(|urls| urls.device == pass.orders.device);
+            // The agent handles the bindings of a volume that it manages or for which the servers
+            // list a binding. A binding that names this device suffices unless the volume is
+            // foreign.
             let is_own = report.is_some()
                 || pass.orders.of_volume(id).next().is_some()
                 || (names_this_device && !volume.is_foreign);
@@ -416,11 +419,13 @@ impl Agent {
         };
 
         let bindings = volume.bindings();
-        let mut outcome = Ok(());
-        if next_step(id, &bindings, &pass.orders, goal).is_some() {
+        // An error is returned only at the end, so that the blocker is recorded in either case.
+        let outcome = if next_step(id, &bindings, &pass.orders, goal).is_some() {
             let plan = VolumePlan { goal, blocker };
-            outcome = self.take_binding_steps(pass, &volume.path, id, plan).await;
-        }
+            self.take_binding_steps(pass, &volume.path, id, plan).await
+        } else {
+            Ok(())
+        };
 
         if let Some(blocker) = blocker {
             let names_other_device = bindings
@@ -596,7 +601,7 @@ impl Agent {
 
         // Normalise the text as the servers do when they store it. Otherwise it would differ from
         // their orders, and be reported again in each round.
-        let cause = VolumeFailure::lossy(0, &cause).text.to_string();
+        let cause = VolumeFailure::lossy(NO_ERROR_CODE, &cause).text.to_string();
         if (status, &cause) != (listed.status, &listed.cause) {
             self.report_binding(pass, listed.id, status, &cause).await?;
         }

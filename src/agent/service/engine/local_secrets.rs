@@ -154,15 +154,16 @@ impl Agent {
             return Ok(());
         }
 
-        let mut outcome = Ok(());
+        let mut first_error = None;
         for report in reports.iter().filter(|report| report.protected) {
             // Continue after a failure, so that the other volumes are tested too. The first error
             // is returned.
-            let volume_outcome = self.test_new_slots_of(&report.path).await;
-            outcome = outcome.and(volume_outcome);
+            if let Err(error) = self.test_new_slots_of(&report.path).await {
+                first_error.get_or_insert(error);
+            }
         }
 
-        outcome
+        first_error.map_or(Ok(()), Err)
     }
 
     /// Tests the untested key slots of one volume with the installer's secret.

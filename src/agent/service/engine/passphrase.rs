@@ -125,6 +125,8 @@ impl Agent {
         let mut plan = self.make_plan(answer.secret, answer.more_secrets).await?;
         let copies = self.slots_of_new_passphrase(&plan, &new).await?;
 
+        // The error of this block is returned only after every unlock change has been finished,
+        // because a failed replacement may already have changed some volumes.
         let replacement = async {
             for target in &plan.targets {
                 self.begin_unlock_change(&target.volume, Change::UserPassphrase, author.clone())

@@ -369,8 +369,8 @@ pub(in crate::providers::luks2) fn pe_sections(file: &File) -> io::Result<Vec<Pe
     // After the 4-byte signature, the header has the 16-bit number of sections at offset 6 and the
     // 16-bit size of the optional header at offset 20. The optional header starts at offset 24, and
     // is followed by the section table with 40 bytes per entry.
-    let count = read_number(file, header + 6)? & 0xffff;
-    let optional_bytes = read_number(file, header + 20)? & 0xffff;
+    let count = low_16_bits(read_u32_le(file, header + 6)?);
+    let optional_bytes = low_16_bits(read_u32_le(file, header + 20)?);
     (0..count)
         .map(|index| read_pe_section(file, header + 24 + optional_bytes + 40 * index))
         .collect()
@@ -378,8 +378,8 @@ pub(in crate::providers::luks2) fn pe_sections(file: &File) -> io::Result<Vec<Pe
 
 /// Returns the offset of the PE header; `None` if the file lacks its signature.
 fn find_pe_header(file: &File) -> io::Result<Option<u64>> {
-    let header = read_number(file, 0x3c)?;
-    let signature = read_number(file, header)?;
+    let header = read_u32_le(file, 0x3c)?;
+    let signature = read_u32_le(file, header)?;
     let is_pe = signature == u64::from(u32::from_le_bytes(*b"PE\0\0"));
     Ok(is_pe.then_some(header))
 }
@@ -388,17 +388,22 @@ fn find_pe_header(file: &File) -> io::Result<Option<u64>> {
 fn read_pe_section(file: &File, entry_offset: u64) -> io::Result<PeSection> {
     let mut name = [0; 8];
     file.read_exact_at(&mut name, entry_offset)?;
-    let offset = read_number(file, entry_offset + 20)?;
+    let offset = read_u32_le(file, entry_offset + 20)?;
 
     // The size in the file includes padding, and the virtual size does not.
-    let virtual_bytes = read_number(file, entry_offset + 8)?;
-    let file_bytes = read_number(file, entry_offset + 16)?;
+    let virtual_bytes = read_u32_le(file, entry_offset + 8)?;
+    let file_bytes = read_u32_le(file, entry_offset + 16)?;
     Ok(PeSection { name, offset, bytes: virtual_bytes.min(file_bytes) })
 }
 
-/// Reads a 32-bit little-endian number.
-fn read_number(file: &File, offset: u64) -> io::Result<u64> {
+/// Reads a 32-bit little-endian number, and widens it for use as a file offset or size.
+fn read_u32_le(file: &File, offset: u64) -> io::Result<u64> {
     let mut bytes = [0; 4];
     file.read_exact_at(&mut bytes, offset)?;
     Ok(u64::from(u32::from_le_bytes(bytes)))
+}
+
+/// Returns the 16-bit field that occupies the first two bytes of a little-endian number.
+const fn low_16_bits(number: u64) -> u64 {
+    number & 0xffff
 }

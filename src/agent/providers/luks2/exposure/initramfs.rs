@@ -119,6 +119,7 @@ fn read_compressed(
         let feeder = scope.spawn(move || io::copy(&mut compressed, &mut input));
         // Dropping the reader closes the pipe, which ends the program and therefore the feeder.
         let outcome = read_archives(&mut BufReader::new(output.take(MAX_ARCHIVE_BYTES)), visitor);
+        // The program is reaped before a read error is returned.
         let status = child.wait()?;
         let is_complete = status.success() && feeder.join().is_ok_and(|copy| copy.is_ok());
 

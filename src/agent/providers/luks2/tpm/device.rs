@@ -36,16 +36,42 @@ const RC_ERROR_MASK: u32 = 0x0BF;
 /// An authorisation area with one session: the empty password.
 const EMPTY_PASSWORD: [u8; 13] = [0, 0, 0, 9, 0x40, 0, 0, 9, 0, 0, 0, 0, 0];
 
+// The following templates have these object attributes in common (0x72): fixedTPM, fixedParent,
+// sensitiveDataOrigin and userWithAuth. The field names are those of the TPM 2.0 Library, part 2.
+
 /// The `TPMT_PUBLIC` of the ECC P-256 parent that Clevis and systemd up to 253 create.
 pub(super) const ECC_PARENT: &[u8] = &[
-    0, 0x23, 0, 0x0B, 0, 3, 0, 0x72, 0, 0, 0, 6, 0, 0x80, 0, 0x43, 0, 0x10, 0, 3, 0, 0x10, 0, 0, 0,
-    0,
+    0, 0x23, // type: TPM_ALG_ECC
+    0, 0x0B, // nameAlg: TPM_ALG_SHA256
+    0, 3, 0, 0x72, // objectAttributes: restricted, decrypt and the common attributes
+    0, 0, // authPolicy: empty
+    0, 6, 0, 0x80, 0, 0x43, // symmetric: TPM_ALG_AES, 128 bits, TPM_ALG_CFB
+    0, 0x10, // scheme: TPM_ALG_NULL
+    0, 3, // curveID: TPM_ECC_NIST_P256
+    0, 0x10, // kdf: TPM_ALG_NULL
+    0, 0, 0, 0, // unique: empty x and y
 ];
 /// The `TPMT_PUBLIC` of the RSA-2048 parent that Clevis and systemd up to 253 create.
-pub(super) const RSA_PARENT: &[u8] =
-    &[0, 1, 0, 0x0B, 0, 3, 0, 0x72, 0, 0, 0, 6, 0, 0x80, 0, 0x43, 0, 0x10, 8, 0, 0, 0, 0, 0, 0, 0];
+pub(super) const RSA_PARENT: &[u8] = &[
+    0, 1, // type: TPM_ALG_RSA
+    0, 0x0B, // nameAlg: TPM_ALG_SHA256
+    0, 3, 0, 0x72, // objectAttributes: restricted, decrypt and the common attributes
+    0, 0, // authPolicy: empty
+    0, 6, 0, 0x80, 0, 0x43, // symmetric: TPM_ALG_AES, 128 bits, TPM_ALG_CFB
+    0, 0x10, // scheme: TPM_ALG_NULL
+    8, 0, // keyBits: 2048
+    0, 0, 0, 0, // exponent: the default, 65537
+    0, 0, // unique: empty
+];
 /// The `TPMT_PUBLIC` of an HMAC key, which a TPM derives much faster than an asymmetric key.
-const HMAC_KEY: &[u8] = &[0, 8, 0, 0x0B, 0, 4, 4, 0x72, 0, 0, 0, 5, 0, 0x0B, 0, 0];
+const HMAC_KEY: &[u8] = &[
+    0, 8, // type: TPM_ALG_KEYEDHASH
+    0, 0x0B, // nameAlg: TPM_ALG_SHA256
+    0, 4, 4, 0x72, // objectAttributes: sign, noDA and the common attributes
+    0, 0, // authPolicy: empty
+    0, 5, 0, 0x0B, // scheme: TPM_ALG_HMAC with TPM_ALG_SHA256
+    0, 0, // unique: empty
+];
 
 /// A cursor in a marshalled TPM structure.
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
@@ -218,8 +244,9 @@ impl Tpm {
 
         let mut response = self.exchange(&command)?;
         for _ in 1..MAX_ATTEMPTS {
-            if response.as_ref().is_err_and(|code| RC_TRY_AGAIN.contains(code)) {
-                response = self.exchange(&command)?;
+            match response {
+                Err(code) if RC_TRY_AGAIN.contains(&code) => response = self.exchange(&command)?,
+                _ => break,
             }
         }
         Ok(response)
