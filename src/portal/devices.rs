@@ -119,9 +119,12 @@ impl DevicePage {
     /// Returns the link to the signed evidence, if the user may obtain it for this device.
     fn evidence_link(&self) -> Option<Link> {
         let Self { frame, device, .. } = self;
-        let is_permitted =
-            frame.may(Operation::GetDeviceEvidence) && (device.lost.is_some() || frame.reads_audit);
-        if !is_permitted {
+        if !frame.may(Operation::GetDeviceEvidence) {
+            return None;
+        }
+
+        // The evidence for a device that is not lost also requires the right to read the audit log.
+        if device.lost.is_none() && !frame.reads_audit {
             return None;
         }
 

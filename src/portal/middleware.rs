@@ -126,7 +126,8 @@ fn render_error(mut response: Response, json: bool) -> Response {
     // Only the router's own errors are replaced. A handler's response has a body of its own.
     let is_from_handler =
         response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind != ROUTER_ERROR_TYPE);
-    if is_from_handler || (!status.is_client_error() && !status.is_server_error()) {
+    let is_error = status.is_client_error() || status.is_server_error();
+    if is_from_handler || !is_error {
         return response;
     }
 
