@@ -442,21 +442,22 @@ pub(super) async fn apply_due_changes(context: Arc<Context>) {
 /// Advances erasures step by step while this server is the leader. Runs until the store fails.
 pub(super) async fn continue_erasures(context: Arc<Context>) {
     loop {
-        let step_result = context.continue_erasure().await;
-        if let Err(error) = &step_result {
-            tracing::warn!(
-                %error,
-                event = "erasure.step_failed",
-                "an erasure can't be continued at the moment"
-            );
-            if let ServiceError::Store(fault) = error {
-                context.report_fault(fault);
-                return;
+        let pause = match context.continue_erasure().await {
+            Ok(true) => ERASURE_STEP_INTERVAL,
+            Ok(false) => ERASURE_POLL_INTERVAL,
+            Err(error) => {
+                tracing::warn!(
+                    %error,
+                    event = "erasure.step_failed",
+                    "an erasure can't be continued at the moment"
+                );
+                if let ServiceError::Store(fault) = &error {
+                    context.report_fault(fault);
+                    return;
+                }
+                ERASURE_POLL_INTERVAL
             }
-        }
-
-        let is_running = matches!(step_result, Ok(true));
-        let pause = if is_running { ERASURE_STEP_INTERVAL } else { ERASURE_POLL_INTERVAL };
+        };
         tokio::time::sleep(pause).await;
     }
 }

@@ -153,11 +153,14 @@ impl Forwarder {
                 return;
             }
 
-            more = matches!(outcome, Ok(ForwardOutcome::Some { more: true }));
             self.report(&outcome);
             match outcome {
-                Ok(_) => backoff.reset(),
+                Ok(forwarded) => {
+                    more = matches!(forwarded, ForwardOutcome::Some { more: true });
+                    backoff.reset();
+                }
                 Err(_) => {
+                    more = false;
                     let random = holdfast_core::runtime::random_u64();
                     tokio::time::sleep(backoff.next_with_equal_jitter(random)).await;
                 }

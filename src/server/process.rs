@@ -283,7 +283,9 @@ async fn start_and_serve(
     }
 
     let outcome = Server::new(config, node, credentials, clock).serve(listeners, stop).await;
-    if !matches!(outcome, Ok(Outcome::Failed(_))) {
+    // Close the node before an error is returned. Only a fatal error leaves the node open.
+    let is_fatal = matches!(outcome, Ok(Outcome::Failed(_)));
+    if !is_fatal {
         drop(ManuallyDrop::into_inner(open_node));
     }
 

@@ -52,6 +52,9 @@ impl Renewer {
             if renewal == Ok(true) {
                 is_stored = false;
             }
+
+            // Storing is attempted even after a failed renewal, because an earlier certificate may
+            // still be unstored. If both steps fail, the renewal's error is reported.
             let storage = if is_stored { Ok(()) } else { self.store().await };
             is_stored = storage.is_ok();
 

@@ -256,8 +256,12 @@ impl Directory {
             result = send_chunks => result,
             result = &mut writer => return result.map_err(E::from),
         };
+
+        // Wait for the writer even if the stream has failed, so that the writer can discard the
+        // incomplete file. The stream's error is then the cause, so that error takes precedence.
         let write_result = writer.await.map_err(E::from);
-        send_result.and(write_result)
+        send_result?;
+        write_result
     }
 
     /// Writes a small file in the same way as a backup, and removes it.

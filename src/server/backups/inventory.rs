@@ -255,17 +255,19 @@ impl<'a> Inventory<'a> {
             return Ok(());
         }
 
-        let mut result = Ok(());
+        let mut first_error = None;
         for name in expired {
             match location.remove(&name, files).await {
                 Ok(()) => tracing::info!(%name, "an old backup was removed"),
                 // Remember the first error and continue, so that one locked backup does not prevent
                 // the removal of the other backups.
-                Err(error) => result = result.and(Err(InventoryError::NotDeleted(name, error))),
+                Err(error) => {
+                    first_error.get_or_insert(InventoryError::NotDeleted(name, error));
+                }
             }
         }
 
-        result
+        first_error.map_or(Ok(()), Err)
     }
 
     /// Returns the backups that the retention policy no longer covers. Backups of another history

@@ -36,7 +36,9 @@ pub(crate) fn backup_status(
         Ok(_) | Err(_) => since.as_millis().saturating_add(DAY_MS),
     };
     let late_ms = now.as_millis().saturating_sub(due_ms);
-    let overdue = late_ms > OVERDUE_MS && (!location.is_empty() || newest.is_some());
+    // A cluster with neither a backup location nor a recorded backup is never overdue.
+    let expects_backups = !location.is_empty() || newest.is_some();
+    let overdue = expects_backups && late_ms > OVERDUE_MS;
 
     Ok(Some(v1::BackupStatus {
         location,

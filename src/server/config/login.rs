@@ -53,8 +53,8 @@ impl LoginConfig {
     /// bound to one host name.
     pub(super) fn check_url(reader: SettingsReader<'_>) -> Result<(), ConfigError> {
         let is_set = |key| reader.settings.get(key).is_some();
-        if (is_set("portal.client_id") || is_set("directory.controllers")) && !is_set("portal.url")
-        {
+        let has_login = is_set("portal.client_id") || is_set("directory.controllers");
+        if has_login && !is_set("portal.url") {
             let problem = "is missing: portal.client_id and directory.controllers require it";
             return Err(invalid_setting("portal.url", problem));
         }

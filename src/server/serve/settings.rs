@@ -399,10 +399,16 @@ impl<'a> SettingsApplier<'a> {
         *self.running.backups.lock() = None;
         self.running.backup_location.send_replace(config.as_ref().ok().cloned().flatten());
 
-        let Ok(Some(config)) = config else {
-            BackupScheduler::clear_faults(context.consensus().faults());
-            config?;
-            return Ok(());
+        let config = match config {
+            Ok(Some(config)) => config,
+            Ok(None) => {
+                BackupScheduler::clear_faults(context.consensus().faults());
+                return Ok(());
+            }
+            Err(error) => {
+                BackupScheduler::clear_faults(context.consensus().faults());
+                return Err(error);
+            }
         };
 
         let service = BackupService::new(Arc::clone(context), Arc::clone(sealing));
@@ -418,11 +424,19 @@ impl<'a> SettingsApplier<'a> {
         reader: SettingsReader<'_>,
         tasks: &mut JoinSet<()>,
     ) -> Result<(), ConfigError> {
-        let (config, result) = match LoginConfig::read(reader) {
-            Ok(config) => (config, Ok(())),
-            Err(error) => (LoginConfig::default(), Err(error)),
-        };
+        match LoginConfig::read(reader) {
+            Ok(config) => {
+                self.replace_logins(config, tasks);
+                Ok(())
+            }
+            Err(error) => {
+                self.replace_logins(LoginConfig::default(), tasks);
+                Err(error)
+            }
+        }
+    }
 
+    fn replace_logins(&mut self, config: LoginConfig, tasks: &mut JoinSet<()>) {
         let tokens = config.tokens.map(Arc::new);
         let directory = config.directory.map(Arc::new);
         self.running.directory.send_replace(directory.clone());
@@ -441,7 +455,6 @@ impl<'a> SettingsApplier<'a> {
             provider: tokens.zip(config.client).map(|(tokens, client)| Provider { tokens, client }),
             directory,
         };
-        result
     }
 
     fn start_portal(
