@@ -52,25 +52,28 @@ pub(super) async fn run(context: &Context, command: ServiceTokenCommand) -> Comm
             let token = service_token::generate(&mut system_rng());
             let digest = service_token::digest(&token);
 
-            let outcome = client.issue_service_token(&account, &digest, ttl).await;
             // Output the token even if it still awaits approval. Only this process has the token,
             // so it could not be shown after the approval.
-            let pending = outcome.as_ref().is_err_and(|error| error.is_pending());
-            if outcome.is_ok() || pending {
-                if let Some(file) = file {
-                    file.write(token.as_bytes())?;
-                }
+            let pending_error = match client.issue_service_token(&account, &digest, ttl).await {
+                Ok(()) => None,
+                Err(error) if error.is_pending() => Some(error),
+                Err(error) => return Err(error.into()),
+            };
 
-                context.printer.print(&NewTokenView {
-                    account,
-                    token_id: service_token::id(&digest),
-                    token: out.is_none().then_some(token.as_str()),
-                    file: out,
-                    pending,
-                })?;
+            if let Some(file) = file {
+                file.write(token.as_bytes())?;
             }
+            context.printer.print(&NewTokenView {
+                account,
+                token_id: service_token::id(&digest),
+                token: out.is_none().then_some(token.as_str()),
+                file: out,
+                pending: pending_error.is_some(),
+            })?;
 
-            outcome?;
+            if let Some(error) = pending_error {
+                return Err(error.into());
+            }
         }
         ServiceTokenCommand::List => {
             let mut tokens: Vec<_> = client
