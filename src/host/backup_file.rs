@@ -312,6 +312,8 @@ pub(crate) async fn choose_backup(
     source: &str,
     cluster: ClusterId,
 ) -> Result<String, CliError> {
+    // A trailing slash always marks a location with several backups. Without that slash, an S3 URL
+    // names one backup, and so does a path that is not a directory.
     let is_one_backup =
         !source.ends_with('/') && (source.starts_with("s3://") || !is_directory(source).await?);
     if is_one_backup {

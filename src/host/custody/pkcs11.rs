@@ -263,6 +263,7 @@ fn with_token<T>(
     // here.
     let finalize_result = library.finalize();
 
+    // An error of the login or of `work` takes precedence over a failure to finalize.
     let value = result?;
     finalize_result.map_err(failed)?;
     Ok(value)

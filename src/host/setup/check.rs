@@ -38,7 +38,9 @@ pub(crate) struct CheckArgs {
 }
 
 pub(super) async fn run(context: &Context, args: &CheckArgs) -> CommandResult {
-    let connection = host::administrator(&context.connection, &args.pki, host::address());
+    let address = host::address();
+    host::load_saved_addresses();
+    let connection = host::administrator_connection(&context.connection, &args.pki, address);
     let pki = Pki::open(&args.pki)?.unlock(&[CaKind::Agent], &mut args.passphrase.unlocker())?;
 
     let dir = tempfile::tempdir().map_err(|error| CliError::failed(error.to_string()))?;

@@ -345,19 +345,21 @@ pub(super) fn own_data() -> Result<(), CliError> {
     run("chown", &["-R", "holdfast:holdfast", DATA])
 }
 
+/// Loads the server's saved addresses into the process's resolver, so that a command on a server's
+/// host also works while the name servers are down. Does nothing without a usable configuration.
+pub(super) fn load_saved_addresses() {
+    if let Ok(config) = config() {
+        SavedAddresses::load(StdFs, &config.data_dir);
+    }
+}
+
 /// Completes the given connection options: with the node CA and the first administrator's
 /// certificate in the directory `pki`, and with the server at `address`.
-pub(super) fn administrator(
+pub(super) fn administrator_connection(
     options: &ConnectionArgs,
     pki: &Path,
     address: Option<String>,
 ) -> ConnectionArgs {
-    // Load the server's saved addresses, so that a command on a server's host also works while the
-    // name servers are down.
-    if let Ok(config) = config() {
-        SavedAddresses::load(StdFs, &config.data_dir);
-    }
-
     let mut connection = options.clone();
     connection.addr = connection.addr.or(address);
     connection.cacert.get_or_insert_with(|| pki.join("node-ca.pem"));

@@ -178,7 +178,8 @@ pub(crate) async fn invite(context: &Context, args: InviteArgs) -> CommandResult
         options.addr = args.hosts.first().map(|host| host_and_port(host, host::CLIENT_PORT));
     }
     let address = handover.template.layer.client_address.clone();
-    let connection = host::administrator(&options, &args.pki, address);
+    host::load_saved_addresses();
+    let connection = host::administrator_connection(&options, &args.pki, address);
     let context = &Context { connection, printer: context.printer.streaming() };
     let mut restorer =
         if args.restore { Some(rebuild::administrator(context, &handover.pki)?) } else { None };

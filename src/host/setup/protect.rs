@@ -99,15 +99,34 @@ fn read_copy(args: &ProtectArgs) -> Result<RootKey, CliError> {
         (args.copy.as_path(), RootKeyCopy::read(&args.copy))
     };
 
-    // The location is not checked if the copy is encrypted or arrives through a pipe.
-    if !copy.as_ref().is_ok_and(RootKeyCopy::is_encrypted) && (!is_stdin || path.is_file()) {
-        offline_copy::check_location(path).map_err(|mut error| {
-            error.add_advice("or send the copy from another machine with --copy -".to_owned());
-            error
-        })?;
+    let copy = match copy {
+        Ok(copy) => copy,
+        Err(read_error) => {
+            // An unacceptable location takes precedence over the failure to read the copy.
+            check_copy_location(path, is_stdin)?;
+            return Err(read_error);
+        }
+    };
+
+    // An encrypted copy may be stored anywhere.
+    if !copy.is_encrypted() {
+        check_copy_location(path, is_stdin)?;
     }
 
-    copy?.open(&mut args.passphrase.unlocker())
+    copy.open(&mut args.passphrase.unlocker())
+}
+
+/// Checks that the copy at `path` is not stored on this host.
+fn check_copy_location(path: &Path, is_stdin: bool) -> Result<(), CliError> {
+    // A copy that arrives through a pipe has no location to check.
+    if is_stdin && !path.is_file() {
+        return Ok(());
+    }
+
+    offline_copy::check_location(path).map_err(|mut error| {
+        error.add_advice("or send the copy from another machine with --copy -".to_owned());
+        error
+    })
 }
 
 /// Checks that the copy holds the cluster's root key, by comparing the copy's check value with the
@@ -158,22 +177,24 @@ async fn install_credential(
     set_key(config, "auto_unseal_key_file", credential::SETTING)?;
 
     printer.progress("restarting the server");
-    let Err(mut error) = restart(monitoring, printer).await else { return Ok(()) };
+    if let Err(mut error) = restart(monitoring, printer).await {
+        let rollback = async {
+            replace_config(config, &old_config).map_err(failed(config))?;
+            match old_credential {
+                Some(old) => write_credential(&old)?,
+                None => std::fs::remove_file(&path).map_err(failed(&path))?,
+            }
+            restart(monitoring, printer).await
+        };
+        let advice = match rollback.await {
+            Ok(()) => "the server runs as before".to_owned(),
+            Err(error) => format!("the previous configuration does not run either: {error}"),
+        };
+        error.add_advice(advice);
+        return Err(error);
+    }
 
-    let rollback = async {
-        replace_config(config, &old_config).map_err(failed(config))?;
-        match old_credential {
-            Some(old) => write_credential(&old)?,
-            None => std::fs::remove_file(&path).map_err(failed(&path))?,
-        }
-        restart(monitoring, printer).await
-    };
-    let advice = match rollback.await {
-        Ok(()) => "the server runs as before".to_owned(),
-        Err(error) => format!("the previous configuration does not run either: {error}"),
-    };
-    error.add_advice(advice);
-    Err(error)
+    Ok(())
 }
 
 /// Restarts the server and waits for its monitoring port. The server opens that port only after it

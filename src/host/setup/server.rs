@@ -147,25 +147,26 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
         result = install(&mut steps, context, &args, origin) => result,
     };
 
-    let Err(mut error) = result else {
-        steps.complete()?;
-        if args.restored.restore.is_some() {
-            start_restored(printer).await?;
+    if let Err(mut error) = result {
+        printer.progress(format!("failed: {error}"));
+        if is_join && host::stop_unless_joined()? {
+            steps.complete()?;
+            let advice = "the cluster has already added this server, so it keeps running: run this \
+                 command again to wait for its vote, and `holdfast cluster invite` if that has \
+                 ended";
+            error.add_advice(advice.to_owned());
+        } else {
+            steps.undo_all();
         }
-        args.custody.report(printer)?;
-        return Ok(Exit::Ok);
-    };
-
-    printer.progress(format!("failed: {error}"));
-    if is_join && host::stop_unless_joined()? {
-        steps.complete()?;
-        let advice = "the cluster has already added this server, so it keeps running: run this \
-             command again to wait for its vote, and `holdfast cluster invite` if that has ended";
-        error.add_advice(advice.to_owned());
-    } else {
-        steps.undo_all();
+        return Err(error);
     }
-    Err(error)
+
+    steps.complete()?;
+    if args.restored.restore.is_some() {
+        start_restored(printer).await?;
+    }
+    args.custody.report(printer)?;
+    Ok(Exit::Ok)
 }
 
 /// Starts a restored server. Call it only when the setup can no longer be undone: the server issues
@@ -269,7 +270,9 @@ async fn create_cluster(
     steps.announce("cluster");
     // Use default connection options, because the environment variables may name another cluster.
     let local = ConnectionArgs { timeout: CALL_TIMEOUT_SECS, ..ConnectionArgs::default() };
-    let client = host::administrator(&local, &dir, host::address()).client()?;
+    let address = host::address();
+    host::load_saved_addresses();
+    let client = host::administrator_connection(&local, &dir, address).client()?;
 
     let spec = v1::NodeSpec {
         node_id: 1,
