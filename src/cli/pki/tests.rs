@@ -159,7 +159,8 @@ fn a_device_certificate_cannot_claim_the_fingerprint_of_another() {
     params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth];
     let attribute = rcgen::DnType::CustomDnType(FIRST_CERTIFICATE_ATTRIBUTE.to_vec());
     params.distinguished_name.push(attribute, genuine.to_string());
-    let forged = params.signed_by(&rcgen::KeyPair::generate().unwrap(), &issuer).unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+    let forged = params.signed_by(&key, &issuer).unwrap();
 
     assert_eq!(Leaf::read(forged.der()).unwrap().renews, Some(genuine));
     let peer = PeerCertificates::new(vec![forged.der().to_vec()], ([127, 0, 0, 1], 1).into());
