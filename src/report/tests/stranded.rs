@@ -199,12 +199,12 @@ fn answer_of_a_new_server_or_a_tested_new_binding_ends_the_stranding() {
 #[test]
 fn one_working_binding_suffices_until_it_expires() {
     let mut rig = bound(BY_ADDRESS);
-    rig.disclose(1, 0);
 
     let mut replacing = rig.fork();
     create_binding(&mut replacing, 2);
     assert_eq!(reason(&replacing), None);
 
+    rig.disclose(1, 0);
     rig.now += limits::DISCLOSED_BINDING_DAYS * DAY_MS;
     assert_eq!(reason(&rig).as_deref(), Some("the binding has expired after a disclosure"));
 }
