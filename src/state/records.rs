@@ -273,6 +273,11 @@ impl Device {
         self.merged_into.is_some() && self.last_contact <= self.merged_at
     }
 
+    /// Returns true if the record is neither retired nor replaced by a merge.
+    pub(crate) fn is_in_service(&self) -> bool {
+        self.retired.is_none() && !self.is_replaced_by_merge()
+    }
+
     /// Returns a 63-bit digest of the whole record, which is never zero. A check-in must present
     /// it, so any change to the record makes the device send a full report. The digest is not a
     /// secret and grants nothing.
@@ -334,6 +339,13 @@ impl Device {
     pub(super) fn listed_key_ids_of(&self, id: VolumeId) -> impl Iterator<Item = ProtectorId> {
         let last_report = self.volume(id).and_then(|volume| volume.compliance.as_ref());
         last_report.into_iter().flat_map(|(report, _)| &report.recovery_keys).copied()
+    }
+
+    /// Returns the ids of the volumes that are not on removable drives.
+    pub(super) fn built_in_volume_ids(&self) -> impl Iterator<Item = VolumeId> {
+        let built_in =
+            self.volumes.iter().filter(|volume| volume.kind != VolumeKind::RemovableData);
+        built_in.map(|volume| volume.id)
     }
 
     /// Returns true if the device has reported a volume, but could not list all its keys.

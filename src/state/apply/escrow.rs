@@ -304,10 +304,14 @@ fn link_key(
 
     let volume =
         device.volume_or_insert(escrow.volume, || Volume::new(escrow.volume, escrow.volume_kind));
+    // Only the device changes the kind of a known volume, because restrictions follow built-in
+    // disks.
+    if is_own {
+        volume.kind = escrow.volume_kind;
+    }
     // An import must not overwrite what the device has reported about the volume, because the
     // signed evidence quotes it.
     if is_own || volume.compliance.is_none() {
-        volume.kind = escrow.volume_kind;
         volume.gone = false;
     }
 

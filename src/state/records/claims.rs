@@ -84,7 +84,7 @@ impl Claim {
     /// ignoring its domain and case; `None` for an empty name.
     pub(crate) fn host_name(name: &Text) -> Option<Self> {
         let short = name.as_str().split('.').next().filter(|short| !short.is_empty())?;
-        Some(Self::new(b"host", short.to_ascii_lowercase().as_bytes()))
+        Some(Self::new(b"host", lower_case(short).as_bytes()))
     }
 
     /// Returns the index hash under which devices that report a recovery key with this id are
@@ -108,6 +108,11 @@ impl Claim {
     /// describe the disks of `device`.
     pub(crate) fn unrelated_to(device: DeviceId) -> Self {
         Self::new(b"not ", device.as_bytes())
+    }
+
+    /// Returns the index hash of the devices whose first reports a restore has lost.
+    pub(crate) fn lost_reports() -> Self {
+        Self::new(b"lost", &[])
     }
 
     /// Returns the index hash of the records that have an imported key which was moved from

@@ -18,7 +18,7 @@ use crate::query::{
     adopted_certificate_from, enrolment_from, has_known_certificate, is_unplaced,
     unknown_certificates_from,
 };
-use crate::records::{Device, keys};
+use crate::records::{Claim, Device, keys};
 use crate::{Accepted, Registration, Rejection, StoreError, Table};
 
 /// Returns the fingerprint of the device's certificate, if one of the cluster's own CAs signed it.
@@ -229,6 +229,14 @@ impl Batch<'_> {
 
     /// Lets a device renew a certificate that the state does not list.
     fn adopt(&mut self, device: DeviceId, certificate: Fingerprint) -> Result<(), StoreError> {
+        // Without a report, nothing shows which keys of earlier installations the device has had.
+        // A later report does not show that either, because a disk may be disconnected.
+        let has_report =
+            |record: &Device| record.volumes.iter().any(|volume| volume.compliance.is_some());
+        if self.device(device)?.is_some_and(|record| !has_report(&record)) {
+            self.keep_claims(device, [Claim::lost_reports()].into())?;
+        }
+
         self.txn.remove(Table::MarkedDevices, &keys::unknown_certificate(device, &certificate))?;
         let value = Bytes::copy_from_slice(certificate.as_bytes());
         self.txn.put(Table::MarkedDevices, &keys::adopted_certificate(device), value)

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::limits::{MAX_EXAMINED_KEYS, MAX_RELATED_DEVICES};
+use holdfast_core::domain::limits::MAX_RELATED_DEVICES;
 use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, VolumeId, VolumeKind};
 
 use crate::StoreError;
@@ -179,12 +179,7 @@ fn built_in_volumes(
     source: &impl Source,
     device: &Device,
 ) -> Result<BTreeSet<VolumeId>, StoreError> {
-    let mut volumes: BTreeSet<_> = device
-        .volumes
-        .iter()
-        .filter(|volume| volume.kind != VolumeKind::RemovableData)
-        .map(|volume| volume.id)
-        .collect();
+    let mut volumes: BTreeSet<_> = device.built_in_volume_ids().collect();
 
     // Also use the volume kinds that are stored with the foreign keys. A device can report another
     // kind later, but it cannot change the kind in a stored key.
@@ -194,11 +189,14 @@ fn built_in_volumes(
         }
     }
 
-    for protector in imports_from(source, device.id, None, MAX_EXAMINED_KEYS)? {
+    // All imports are read, because an importer could otherwise hide a volume behind further keys.
+    // A device cannot add imports.
+    for protector in imports_from(source, device.id, None, usize::MAX)? {
         let key = referenced_key(source, KeyRef { protector, version: KeyVersion::IMPORTED })?;
 
         // A directory does not record the kind of a volume, so the agent's report takes precedence.
-        let is_reported = device.volume(key.volume).is_some();
+        let is_reported =
+            device.volume(key.volume).is_some_and(|volume| volume.compliance.is_some());
         if !is_reported && key.volume_kind != VolumeKind::RemovableData {
             volumes.extend(key.volumes());
         }

@@ -13,8 +13,8 @@ use crate::query::devices::imported_records::{
 };
 use crate::query::escrow::ownership::{claimants, claims_from};
 use crate::query::{
-    DeviceCache, Source, adopted_certificate_from, all_keys_of, decode_records, device_from, heirs,
-    is_cloned, key_record, merge_family, read_record, volume_holders, volumes_of_device,
+    DeviceCache, Source, all_keys_of, decode_records, device_from, heirs, is_cloned, key_record,
+    merge_family, read_record, volume_holders, volumes_of_device,
 };
 use crate::records::{Claim, Device, Extent, Inheritance, KeyRecord, KeyRef, keys};
 use crate::{StoreError, Table};
@@ -180,12 +180,9 @@ fn imported_records_for_key(
     Ok(imports)
 }
 
-/// Returns true if a device was registered again after a restore, and has not reported since.
+/// Returns true if a device had no report when it was registered again after a restore.
 fn has_lost_all_reports(source: &impl Source, id: DeviceId) -> Result<bool, StoreError> {
-    let has_no_report =
-        |device: &Device| device.volumes.iter().all(|volume| volume.compliance.is_none());
-    Ok(adopted_certificate_from(source, id)?.is_some()
-        && source.device(id)?.is_some_and(|device| has_no_report(&device)))
+    Ok(claims_from(source, id)?.kept_claims.contains(&Claim::lost_reports()))
 }
 
 /// Adds the devices that have a volume of the key, and whose reports cannot rule out that the key
@@ -198,7 +195,7 @@ fn add_volume_holders(
     holders: &mut BTreeSet<DeviceId>,
 ) -> Result<bool, StoreError> {
     let mut is_incomplete = false;
-    for volume in key.volumes() {
+    for volume in possible_volumes(source, key)? {
         if is_cloned(source, volume)? {
             continue;
         }
@@ -215,6 +212,24 @@ fn add_volume_holders(
         }
     }
     Ok(is_incomplete)
+}
+
+/// Returns the volumes that a key may open. No report can locate an imported key without an id, so
+/// that key may open any built-in disk of the device into which it is merged.
+fn possible_volumes(
+    source: &impl Source,
+    key: &KeyRecord,
+) -> Result<BTreeSet<VolumeId>, StoreError> {
+    let mut volumes = key.volumes();
+
+    let is_merged = key.imported_as().is_some_and(|origin| origin != key.device);
+    if is_merged
+        && !key.is_reportable()
+        && let Some(device) = source.device(key.device)?
+    {
+        volumes.extend(device.built_in_volume_ids());
+    }
+    Ok(volumes)
 }
 
 /// Returns true if the reports of a device that has `volume` cannot rule out that the key is there.

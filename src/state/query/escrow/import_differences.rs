@@ -72,7 +72,7 @@ pub(crate) fn differences_from(
 ) -> Result<Vec<ImportDifference>, StoreError> {
     let mut differences = computer_differences(source, key, new)?;
     let is_computer_disputed = differences.iter().any(|difference| !difference.is_fillable);
-    differences.extend(volume_differences(key, new));
+    differences.extend(volume_differences(source, key, new)?);
 
     let stored_time = key.source_time();
     // Times less than a day apart count as equal, because sources state the same time in different
@@ -119,7 +119,11 @@ pub(crate) fn differences_from(
     Ok(differences)
 }
 
-fn volume_differences(key: &KeyRecord, new: &ImportAmendment) -> Vec<ImportDifference> {
+fn volume_differences(
+    source: &impl Source,
+    key: &KeyRecord,
+    new: &ImportAmendment,
+) -> Result<Vec<ImportDifference>, StoreError> {
     let stored_id = key.source_volume.map(|volume| volume.id);
     let volume = new.source_volume.filter(|id| {
         let Some(stored_id) = stored_id else { return true };
@@ -140,7 +144,13 @@ fn volume_differences(key: &KeyRecord, new: &ImportAmendment) -> Vec<ImportDiffe
         && (is_known(&new.volume_kind) || volume.is_some_and(is_label))
     {
         let stored = Some(key.volume_kind).filter(is_known).map(kind_name);
-        differences.push(difference(ImportField::Kind, stored, kind_name(new.volume_kind)));
+        let mut kind = difference(ImportField::Kind, stored, kind_name(new.volume_kind));
+
+        // A removable drive does not pass its restrictions on to the other keys of its computer.
+        if new.volume_kind == VolumeKind::RemovableData && is_restricted(source, key)? {
+            kind.is_fillable = false;
+        }
+        differences.push(kind);
     }
 
     if let Some(id) = volume {
@@ -148,7 +158,11 @@ fn volume_differences(key: &KeyRecord, new: &ImportAmendment) -> Vec<ImportDiffe
         differences.push(difference(ImportField::Volume, stored, id.to_string()));
     }
 
-    differences
+    Ok(differences)
+}
+
+fn is_restricted(source: &impl Source, key: &KeyRecord) -> Result<bool, StoreError> {
+    Ok(!kinds_of(source, [restrictions(source, key)?])?.is_empty())
 }
 
 /// Returns true if a volume's id is derived from a name, such as its drive letter.
@@ -212,7 +226,7 @@ fn computer_differences(
             && !has_other_serial
             && is_unassigned(source, key.device)?
             && is_unassigned(source, new.device)?
-            && kinds_of(source, [restrictions(source, key)?])?.is_empty();
+            && !is_restricted(source, key)?;
 
         return Ok(vec![ImportDifference {
             field: ImportField::Computer,

@@ -10,10 +10,10 @@ use crate::bounds::MAX_EXAMINED_LINKS;
 use crate::query::devices::dependants::dependant_blocker;
 use crate::query::{
     DeviceCache, Source, all_keys_of, decode_records, device_from, device_restrictions, is_cloned,
-    is_still_administrator, key_holders, key_successor, keys, read_record, restricting_imports,
-    users_and_removals, with_merged,
+    is_still_administrator, key_holders, key_successor, keys, merge_family, read_record,
+    restricting_imports, users_and_removals, with_merged,
 };
-use crate::records::{DeletedKey, Deletion, Device, DeviceState, KeyRecord};
+use crate::records::{DeletedKey, Deletion, Device, KeyRecord};
 use crate::{Rejection, StateMeta, Store, StoreError, Table};
 
 impl Deletion {
@@ -114,7 +114,7 @@ pub(crate) fn deletion_blocker(
     }
 
     let records = with_merged(source, device)?;
-    if records.iter().any(|record| record.retired.is_none() && !record.is_replaced_by_merge()) {
+    if records.iter().any(Device::is_in_service) {
         return Ok(Some(Rejection::DeletionNotRetired));
     }
 
@@ -158,16 +158,19 @@ fn holder_blocker(source: &impl Source, key: &KeyRecord) -> Result<Option<Reject
             return Ok(Some(Rejection::DeletionHeld));
         }
 
-        // Keep the key for a lost holder, because the machine may be found. Keep it for an active
-        // holder that still relies on it, as a reinstalled machine does until it has replaced the
-        // key.
-        let may_return = holder.state() == DeviceState::Lost && holder.retired.is_none();
-        let is_in_use = holder.state() == DeviceState::Active && may_rely_on(&holder, key);
+        // Merged records describe one machine, which is in service if any of its records is.
+        let machine = merge_family(source, id)?;
+        if !machine.iter().any(Device::is_in_service) {
+            continue;
+        }
+
+        // Keep the key for a lost machine, because it may be found. Keep it for a holder that still
+        // relies on it, as a reinstalled machine does until it has replaced the key.
+        let may_return = machine.iter().any(|record| record.lost.is_some());
+        let is_in_use = holder.has_agent() && may_rely_on(&holder, key);
 
         // One administrator can move an imported key away from a working computer.
-        let is_former_owner = key.former_devices.contains(&id)
-            && holder.retired.is_none()
-            && !holder.is_replaced_by_merge();
+        let is_former_owner = key.former_devices.contains(&id);
 
         if may_return || is_in_use || is_former_owner {
             return Ok(Some(Rejection::DeletionKeyInUse(id)));

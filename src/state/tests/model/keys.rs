@@ -153,8 +153,10 @@ impl Model {
 
         let (kind, report) =
             device.volumes.entry(escrow.volume).or_insert((escrow.volume_kind, None));
-        if importer.is_none() || report.is_none() {
+        if importer.is_none() {
             *kind = escrow.volume_kind;
+        }
+        if importer.is_none() || report.is_none() {
             device.gone.remove(&escrow.volume);
         }
 

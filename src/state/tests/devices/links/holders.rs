@@ -440,7 +440,7 @@ pub(super) fn registration(device_number: u8) -> Registration {
 }
 
 #[test]
-fn reinstallation_whose_reports_a_restore_has_lost_holds_the_earlier_keys_until_it_reports() {
+fn reinstallation_whose_reports_a_restore_has_lost_holds_the_earlier_keys() {
     let mut rig = Rig::ready();
     let firmware_uuid = Some(firmware(1));
     rig.enact(CommandBody::RegisterDevice(Registration { firmware_uuid, ..registration(1) }));
@@ -455,7 +455,11 @@ fn reinstallation_whose_reports_a_restore_has_lost_holds_the_earlier_keys_until_
     assert!(restrictions(&rig, 1).unplaced);
     assert_eq!(evidence(&rig, device(2)).disclosures.len(), 1);
 
+    // The disk may be disconnected, so only an administrator can rule it out.
     report(&mut rig, 2, vec![data_disk(2, &[2])]);
+    assert!(restrictions(&rig, 1).unplaced);
+
+    rig.enact(CommandBody::EndClaim { claimant: device(2), device: Some(device(1)) });
     assert!(!restrictions(&rig, 1).unplaced);
 }
 
@@ -590,5 +594,33 @@ fn import_stays_with_the_first_8_volumes_on_which_it_was_reported() {
         }
         lose_with_locked_disk(&mut rig, lost_volume);
         assert_eq!(needs_approval(&mut rig, 99), is_kept);
+    }
+}
+
+#[test]
+fn key_is_kept_for_a_lost_holder_that_has_never_reported() {
+    let mut rig = Rig::ready();
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    let key_ids = [protector(1)].into();
+    rig.enact(CommandBody::RegisterDevice(Registration { key_ids, ..registration(2) }));
+    rig.enact(mark(2, Transition::MarkLost));
+    rig.enact(mark(1, Transition::Retire));
+
+    assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionKeyInUse(device(2)));
+}
+
+#[test]
+fn key_is_kept_for_a_holder_that_is_merged_into_a_working_device() {
+    let mut rig = reinstalled();
+    report(&mut rig, 2, vec![data_disk(1, &[1])]);
+    report(&mut rig, 3, vec![data_disk(3, &[])]);
+    rig.enact(merge(2, 3));
+    rig.enact(mark(1, Transition::Retire));
+    assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionKeyInUse(device(2)));
+
+    for way_out in [mark(3, Transition::Retire), end_claim(2, Some(1))] {
+        let mut rig = rig.fork();
+        rig.enact(way_out);
+        rig.enact(delete(1));
     }
 }

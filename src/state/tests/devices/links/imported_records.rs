@@ -487,3 +487,97 @@ fn key_that_was_moved_from_a_working_computer_is_not_deleted_unnoticed() {
     let notes = query::describe_change(rig.store(), &change).unwrap().notes.join("\n");
     assert!(notes.contains("has moved from") && notes.contains("working"), "{notes}");
 }
+
+/// Imports the lost computer `old` with volume 1, and the computer `new` with key 8 for the same
+/// volume and key 7 for a data disk.
+fn renamed_and_lost() -> Rig {
+    let mut rig = Rig::ready();
+    import(&mut rig, key_9("old", Some(1)));
+    import(&mut rig, ImportedKey { source_volume: Some(volume(1)), ..key_named("new", 8) });
+    import(&mut rig, ImportedKey { source_volume: Some(volume(7)), ..key_named("new", 7) });
+
+    rig.enact(lose(DeviceId::of_name("old")));
+    assert!(needs_approval(&mut rig, 7));
+    rig
+}
+
+fn operator_escrow(
+    device: DeviceId,
+    key_number: u8,
+    expected: u32,
+    kind: VolumeKind,
+) -> CommandBody {
+    let escrow = escrow_of(1, 1, key_number, expected, key_number);
+    CommandBody::Escrow(Escrow { device, volume_kind: kind, ..escrow })
+}
+
+#[test]
+fn importer_cannot_end_a_restriction_by_escrowing_the_disk_as_removable() {
+    let mut rig = renamed_and_lost();
+    let escrow = operator_escrow(DeviceId::of_name("new"), 6, 0, VolumeKind::RemovableData);
+    rig.accept(operator(MIA), escrow);
+    assert!(needs_approval(&mut rig, 7));
+
+    // The same holds if only an earlier escrow connects the record to the disk.
+    let mut rig = Rig::ready();
+    let other = key_named("new", 7);
+    import(&mut rig, key_9("old", Some(1)));
+    import(&mut rig, other.clone());
+    rig.enact(lose(DeviceId::of_name("old")));
+    rig.accept(operator(MIA), operator_escrow(other.device, 6, 0, VolumeKind::FixedData));
+    rig.accept(operator(MIA), operator_escrow(other.device, 5, 1, VolumeKind::RemovableData));
+    assert!(needs_approval(&mut rig, 7));
+}
+
+#[test]
+fn importer_cannot_end_a_restriction_by_filling_in_that_the_disk_is_removable() {
+    let mut rig = renamed_and_lost();
+    let key = ImportedKey { volume_kind: VolumeKind::RemovableData, ..key_named("new", 8) };
+    let keys = vec![key.amendment(key.protector, key.device)];
+
+    rig.run(operator(MIA), CommandBody::AmendImports { keys, correct: false });
+    assert!(needs_approval(&mut rig, 7));
+}
+
+#[test]
+fn importer_cannot_end_a_restriction_by_importing_many_keys() {
+    let mut rig = renamed_and_lost();
+    for number in 0..limits::MAX_EXAMINED_KEYS as u128 {
+        // These ids sort before those of the real keys.
+        let protector = ProtectorId::new(uuid::Uuid::from_u128(0x1000 + number));
+        assert!(protector < super::protector(7));
+        import(&mut rig, ImportedKey { protector, ..key_named("new", 6) });
+    }
+
+    assert!(needs_approval(&mut rig, 7));
+}
+
+#[test]
+fn names_match_in_either_case_beyond_ascii() {
+    let mut rig = Rig::ready();
+    let key = key_9("BÜRO", None);
+    import(&mut rig, key.clone());
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    let report = ReportCompliance { host_name: name("büro"), ..report_of(1, vec![]) };
+    rig.accept(agent(1), CommandBody::ReportCompliance(report));
+
+    assert_mark_covers(&mut rig, key.device, 1);
+}
+
+#[test]
+fn merged_key_without_an_id_follows_the_disks_of_its_machine() {
+    let mut rig = Rig::ready();
+    let protector = ProtectorId::new(DeviceId::of_name("no id").uuid());
+    let key = ImportedKey { protector, ..key_9("truncated", None) };
+    import(&mut rig, key.clone());
+    report(&mut rig, 1, vec![data_disk(7, &[])]);
+    rig.enact(CommandBody::MergeDevice { old: key.device, new: device(1), automatic: false });
+
+    report(&mut rig, 2, vec![data_disk(7, &[])]);
+    rig.enact(lose(device(2)));
+    rig.enact(mark(1, Transition::Retire));
+
+    let delete = CommandBody::DeleteDevice { device: device(1), reason: name("scrapped") };
+    assert_eq!(rig.refuse(operator(ROOT), delete), Rejection::DeletionKeyInUse(device(2)));
+    assert!(query::held_key_ids(rig.store(), device(2)).unwrap().contains(&protector));
+}
