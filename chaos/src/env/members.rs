@@ -140,7 +140,7 @@ impl World {
             () = self.wait_for_timeout(change, started_at, &mut limit) => false,
         };
 
-        let failed = (!is_acknowledged).then_some(last_error);
+        let failed = if is_acknowledged { None } else { Some(last_error) };
         let expect = if expect == Expect::NotMade { expect } else { made_within(limit) };
         tracing::debug!(
             "{change:?}: {failed:?} after {attempts} attempts, {:?}",

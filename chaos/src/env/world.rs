@@ -141,7 +141,7 @@ impl World {
     fn create_parts(plan: &WorldConfig, registry: &Registry) -> anyhow::Result<WorldParts> {
         let credentials = TestPki::create(&plan.program, plan.out.join("papers"))?;
         let switch = if plan.isolated { Some(Switch::create(registry)?) } else { None };
-        let proxy = (!plan.isolated).then(Arc::<Proxy>::default);
+        let proxy = if plan.isolated { None } else { Some(Arc::<Proxy>::default()) };
 
         let mut servers = Vec::new();
 

@@ -212,10 +212,13 @@ impl Damage {
         };
 
         let lines = server.lines_since(log_offset);
-        let code = exit_status.map(|status| status.code());
-        let reaction = judge_reaction(self.0, code, &lines);
+        let process = match exit_status {
+            Some(status) => ProcessState::Ended(status.code()),
+            None => ProcessState::Running,
+        };
+        let reaction = judge_reaction(self.0, process, &lines);
 
-        if refuses || code.is_some() {
+        if refuses || exit_status.is_some() {
             let replacement = world.replace(server).await?;
             let replaced = format!("; node {} replaced node {}", replacement.new, replacement.old);
             return Ok(reaction
@@ -250,7 +253,9 @@ impl Damage {
                 return Ok(Some(status));
             }
 
-            let logged = judge_reaction(self.0, None, &server.lines_since(log_offset)).is_ok();
+            let logged =
+                judge_reaction(self.0, ProcessState::Running, &server.lines_since(log_offset))
+                    .is_ok();
             if logged || Instant::now() >= deadline {
                 return Ok(None);
             }
@@ -294,12 +299,19 @@ const fn expected_messages(harm: Corruption) -> &'static [&'static str] {
     }
 }
 
-/// Compares a server's reaction with the expected one. `code` is `None` if the server is running,
-/// and `Some(None)` if a signal terminated it.
-fn judge_reaction(harm: Corruption, code: Option<Option<i32>>, lines: &[LogLine]) -> Reaction {
+/// The state of a server's process after its start with corrupted files.
+#[derive(Debug, Clone, Copy)]
+enum ProcessState {
+    Running,
+    /// The process has ended with this exit code, or without one if a signal terminated it.
+    Ended(Option<i32>),
+}
+
+/// Compares a server's reaction with the expected one.
+fn judge_reaction(harm: Corruption, process: ProcessState, lines: &[LogLine]) -> Reaction {
     let last = lines.last().map_or_else(|| "nothing".to_owned(), ToString::to_string);
-    match (harm, code) {
-        (Corruption::Log | Corruption::Vote, Some(Some(EXIT_START_FAILED))) => {
+    match (harm, process) {
+        (Corruption::Log | Corruption::Vote, ProcessState::Ended(Some(EXIT_START_FAILED))) => {
             let error = lines
                 .last()
                 .filter(|line| line.message == REFUSAL_MESSAGE)
@@ -313,11 +325,11 @@ fn judge_reaction(harm: Corruption, code: Option<Option<i32>>, lines: &[LogLine]
                 Err(format!("it refused with: {last}"))
             }
         }
-        (Corruption::Log | Corruption::Vote, None) => {
+        (Corruption::Log | Corruption::Vote, ProcessState::Running) => {
             Err(format!("it should refuse to start, and runs; log: {last}"))
         }
-        (_, Some(code)) => Err(format!("it ended with {code:?}: {last}")),
-        (_, None) => lines
+        (_, ProcessState::Ended(code)) => Err(format!("it ended with {code:?}: {last}")),
+        (_, ProcessState::Running) => lines
             .iter()
             .find(|line| expected_messages(harm).contains(&line.message.as_str()))
             .map(|line| format!("it started: {line}"))
@@ -438,18 +450,29 @@ mod tests {
             logged("x", ""),
             logged(REFUSAL_MESSAGE, "the log is damaged: batch 3 (file a, offset 9)"),
         ];
-        assert!(judge_reaction(Corruption::Log, Some(Some(EXIT_START_FAILED)), &right).is_ok());
+        assert!(
+            judge_reaction(Corruption::Log, ProcessState::Ended(Some(EXIT_START_FAILED)), &right)
+                .is_ok()
+        );
 
         let wrong = [logged(REFUSAL_MESSAGE, "IDENTITY is damaged")];
-        assert!(judge_reaction(Corruption::Log, Some(Some(EXIT_START_FAILED)), &wrong).is_err());
         assert!(
-            judge_reaction(Corruption::Vote, None, &right).unwrap_err().contains("should refuse")
+            judge_reaction(Corruption::Log, ProcessState::Ended(Some(EXIT_START_FAILED)), &wrong)
+                .is_err()
         );
         assert!(
-            judge_reaction(Corruption::Vote, Some(None), &right).is_err(),
+            judge_reaction(Corruption::Vote, ProcessState::Running, &right)
+                .unwrap_err()
+                .contains("should refuse")
+        );
+        assert!(
+            judge_reaction(Corruption::Vote, ProcessState::Ended(None), &right).is_err(),
             "a panic is no answer"
         );
-        assert!(judge_reaction(Corruption::Vote, Some(Some(EXIT_FATAL)), &right).is_err());
+        assert!(
+            judge_reaction(Corruption::Vote, ProcessState::Ended(Some(EXIT_FATAL)), &right)
+                .is_err()
+        );
     }
 
     #[test]
@@ -462,16 +485,26 @@ mod tests {
         ] {
             for message in expected_messages(harm) {
                 assert!(
-                    judge_reaction(harm, None, &[logged(message, ""), logged("x", "")]).is_ok()
+                    judge_reaction(
+                        harm,
+                        ProcessState::Running,
+                        &[logged(message, ""), logged("x", "")]
+                    )
+                    .is_ok()
                 );
             }
             assert!(
-                judge_reaction(harm, None, &[logged("ready to serve", "")]).is_err(),
+                judge_reaction(harm, ProcessState::Running, &[logged("ready to serve", "")])
+                    .is_err(),
                 "{harm:?}"
             );
             assert!(
-                judge_reaction(harm, Some(Some(EXIT_START_FAILED)), &[logged(REFUSAL_MESSAGE, "")])
-                    .is_err(),
+                judge_reaction(
+                    harm,
+                    ProcessState::Ended(Some(EXIT_START_FAILED)),
+                    &[logged(REFUSAL_MESSAGE, "")]
+                )
+                .is_err(),
                 "{harm:?}"
             );
         }

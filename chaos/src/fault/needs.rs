@@ -102,7 +102,7 @@ fn probe(need: Need) -> Option<String> {
         Need::Freeze => require_program("fsfreeze", "util-linux"),
         Need::Fuse => require_program("bindfs", "bindfs").or_else(|| {
             let has_device = std::path::Path::new("/dev/fuse").exists();
-            (!has_device).then(|| "no /dev/fuse".to_owned())
+            if has_device { None } else { Some("no /dev/fuse".to_owned()) }
         }),
         Need::NameServers => crate::env::name_servers::missing_reason(),
         Need::FakeTime => {
