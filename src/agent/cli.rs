@@ -143,10 +143,14 @@ fn run_command(mut cli: Cli, printer: Printer) -> CommandResult {
 
     // `prompt` and `set-passphrase` are run by ordinary users, who may not read the configuration.
     // Look up only the socket for them, and skip loading the configuration.
-    let prompt_args = if let Command::Prompt(args) = cli.command { Some(args) } else { None };
-    if prompt_args.is_some() || matches!(cli.command, Command::SetPassphrase) {
+    let prompt_action = match cli.command {
+        Command::Prompt(args) => Some(args.action()),
+        Command::SetPassphrase => Some(prompt::Action::SetPassphrase),
+        _ => None,
+    };
+    if let Some(action) = prompt_action {
         let socket = cli.sources.socket().map_err(|error| CliError::usage(error.to_string()))?;
-        return prompt::run(&socket, prompt_args, printer);
+        return prompt::run(&socket, action, printer);
     }
 
     if let Command::Enrol(args) = &mut cli.command {

@@ -304,7 +304,7 @@ impl Schedule {
             .deferral
             .as_ref()
             .map_or(STARTUP_DELAY_REASON, |deferral| deferral.reason.as_str());
-        (!self.calling).then_some(reason)
+        if self.calling { None } else { Some(reason) }
     }
 
     /// Schedules the next round. While a delivery is pending, the servers are retried with

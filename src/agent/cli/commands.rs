@@ -234,7 +234,8 @@ pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResu
 
 /// Returns true if the agent does not know the volume or still has work to do on it.
 fn is_unfinished(status: &Status, path: &Path) -> bool {
-    status.volume(path).is_none_or(|volume| !volume.finished)
+    let Some(volume) = status.volume(path) else { return true };
+    !volume.finished
 }
 
 /// Returns true if waiting for the volume makes sense: an agent is running, and needs no user

@@ -36,8 +36,30 @@ pub(super) struct PromptArgs {
     hint: bool,
 }
 
-/// Runs `prompt` with these arguments, or `set-passphrase` without any.
-pub(super) fn run(socket: &Path, args: Option<PromptArgs>, printer: Printer) -> CommandResult {
+impl PromptArgs {
+    /// Returns the action that these arguments select.
+    pub(super) const fn action(self) -> Action {
+        if self.watch {
+            Action::Watch
+        } else if self.hint {
+            Action::PrintHint
+        } else {
+            Action::AskInTerminal
+        }
+    }
+}
+
+/// What a user has asked for with `prompt` or `set-passphrase`.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Action {
+    SetPassphrase,
+    Watch,
+    PrintHint,
+    AskInTerminal,
+}
+
+/// Runs `prompt` or `set-passphrase`.
+pub(super) fn run(socket: &Path, action: Action, printer: Printer) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -45,11 +67,11 @@ pub(super) fn run(socket: &Path, args: Option<PromptArgs>, printer: Printer) -> 
 
     let agent = &PromptClient::new(socket);
     runtime.block_on(async {
-        match args {
-            None => set_passphrase(agent).await,
-            Some(PromptArgs { watch: true, .. }) => watch(agent, printer).await,
-            Some(PromptArgs { hint: true, .. }) => print_hint(agent).await,
-            Some(_) => ask_in_terminal(agent).await,
+        match action {
+            Action::SetPassphrase => set_passphrase(agent).await,
+            Action::Watch => watch(agent, printer).await,
+            Action::PrintHint => print_hint(agent).await,
+            Action::AskInTerminal => ask_in_terminal(agent).await,
         }
     })
 }

@@ -103,7 +103,8 @@ impl StagedSetup {
     /// Returns true if the configuration trusts a CA, and the set-up file has no CA in common with
     /// it.
     pub(super) fn changes_ca(&self) -> bool {
-        self.current_ca.as_ref().is_some_and(|current| !current.overlaps(&self.file.node_ca))
+        let Some(current) = &self.current_ca else { return false };
+        !current.overlaps(&self.file.node_ca)
     }
 
     /// Writes the servers and the CA to the configuration, and keeps its other settings and its

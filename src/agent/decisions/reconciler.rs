@@ -405,7 +405,8 @@ where
             }
         }
 
-        Ok(self.delivery_error.as_ref().is_some_and(|delivery_error| !delivery_error.partial))
+        let Some(delivery_error) = &self.delivery_error else { return Ok(false) };
+        Ok(!delivery_error.partial)
     }
 
     fn handle_event(&mut self, event: &UploadEvent) -> Result<(), ReconcileError> {

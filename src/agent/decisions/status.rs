@@ -301,8 +301,10 @@ impl Status {
     /// Returns true if the servers' verdict needs no attention, there are no faults, and every
     /// volume that the agent should protect is protected.
     pub fn is_healthy(&self) -> bool {
+        let Some(verdict) = &self.verdict else { return false };
+
         self.faults.is_empty()
-            && self.verdict.as_ref().is_some_and(|verdict| !verdict.needs_attention)
+            && !verdict.needs_attention
             && self.volumes.iter().all(VolumeStatus::is_healthy)
     }
 

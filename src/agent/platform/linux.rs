@@ -188,5 +188,5 @@ fn read_first_line(root: &Path, path: &str) -> Option<String> {
     let bytes = std::fs::read(root.join(path)).ok()?;
     let text = String::from_utf8_lossy(bytes.get(..MAX_FILE_BYTES).unwrap_or(&bytes));
     let line = text.lines().next()?.trim();
-    (!line.is_empty()).then(|| line.to_owned())
+    if line.is_empty() { None } else { Some(line.to_owned()) }
 }

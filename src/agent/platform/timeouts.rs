@@ -60,7 +60,7 @@ pub(crate) fn in_round<F: Future>(
 pub(crate) fn failures() -> Option<String> {
     let descriptions: Vec<String> =
         ROUND.try_with(|round| round.failures.borrow().values().cloned().collect()).ok()?;
-    (!descriptions.is_empty()).then(|| descriptions.join("; "))
+    if descriptions.is_empty() { None } else { Some(descriptions.join("; ")) }
 }
 
 /// Records that a dependency has failed in the current round. Outside a round, the error that the

@@ -411,7 +411,8 @@ impl Agent {
         }
         status.server_addresses = self.link.learned_addresses();
         if let Some(verdict) = self.link.verdict() {
-            let named_reports = (!self.config.manage_system_volumes).then_some(reports);
+            let named_reports =
+                if self.config.manage_system_volumes { None } else { Some(reports) };
             status.verdict = Some(ServerVerdict::of(&verdict, named_reports));
         }
         status.spool = spool;

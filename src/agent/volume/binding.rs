@@ -230,7 +230,7 @@ pub(crate) fn next_step(
 
     let Some(&(newest, current)) = live.last() else {
         let wanted = choose_addresses(servers, &BTreeSet::new());
-        return (!wanted.is_empty()).then_some(BindingStep::Create(wanted));
+        return if wanted.is_empty() { None } else { Some(BindingStep::Create(wanted)) };
     };
 
     let wanted = choose_addresses(servers, current);

@@ -145,7 +145,7 @@ pub(crate) fn describe_copies(duplicates: &[Duplicate]) -> Option<String> {
         .filter(|duplicate| !duplicate.is_same_storage)
         .map(ToString::to_string)
         .collect();
-    (!copies.is_empty()).then(|| copies.join("; "))
+    if copies.is_empty() { None } else { Some(copies.join("; ")) }
 }
 
 #[cfg(test)]

@@ -188,7 +188,8 @@ impl Change {
             let refusal = match *condition {
                 Condition::Owned => demands.other_owner.map(Refusal::OtherSystem),
                 Condition::NotExempt => demands.is_exempt.then_some(Refusal::Exempt),
-                Condition::Enforced => (!is_enforced).then_some(Refusal::NotEnforced),
+                Condition::Enforced if is_enforced => None,
+                Condition::Enforced => Some(Refusal::NotEnforced),
                 Condition::NotRemovable => demands.is_removable.then_some(Refusal::Removable),
                 Condition::NamedOrWithout(_) if demands.is_requested => None,
                 Condition::Without(kind) | Condition::NamedOrWithout(kind) => find_hazard(kind)?,

@@ -132,5 +132,5 @@ impl Volume {
 /// there are none.
 pub(crate) fn stale_digest(states: impl Iterator<Item = [u8; 32]>) -> Option<u64> {
     let states: Vec<u8> = states.flatten().collect();
-    (!states.is_empty()).then(|| short_hash(&[&states]))
+    if states.is_empty() { None } else { Some(short_hash(&[&states])) }
 }

@@ -101,7 +101,7 @@ impl Interface for Desktop {
         let Some(mut line) = self.show(&zenity, &[kdialog], &text)? else { return Ok(None) };
         let length = without_line_end(&line).map_or(line.len(), <[u8]>::len);
         line.truncate(length);
-        Ok((!line.is_empty()).then_some(line))
+        if line.is_empty() { Ok(None) } else { Ok(Some(line)) }
     }
 
     fn confirm(&mut self, text: &str) -> Result<bool, CliError> {

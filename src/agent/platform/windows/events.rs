@@ -197,7 +197,7 @@ fn escrowed_key(status: &Status, volume: &VolumeStatus) -> Option<(VolumeId, Pro
         .keys
         .iter()
         .any(|entry| entry.volume_id == id && entry.version == volume.version);
-    (!is_spooled).then_some((id, key))
+    if is_spooled { None } else { Some((id, key)) }
 }
 
 fn report_event(status: &Status, unreachable: Option<&str>) -> Event {

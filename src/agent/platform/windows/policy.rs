@@ -94,7 +94,7 @@ fn read_number(value: Lookup<'_>, name: &'static str) -> Result<Option<u64>, Con
 
 fn non_blank(text: &str) -> Option<String> {
     let text = text.trim();
-    (!text.is_empty()).then(|| text.to_owned())
+    if text.is_empty() { None } else { Some(text.to_owned()) }
 }
 
 fn wrong_type(name: &'static str, expected: &str) -> ConfigError {

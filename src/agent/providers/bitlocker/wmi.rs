@@ -268,8 +268,10 @@ impl EncryptableVolumes for Wmi {
 
     fn is_server(&self) -> Result<bool, BitLockerError> {
         let product = LOCAL_MACHINE.open(PRODUCT_KEY).and_then(|key| key.get_string("ProductType"));
-        Ok(unless_missing("ProductType", product)?
-            .is_some_and(|product_type| !product_type.eq_ignore_ascii_case("WinNT")))
+        let Some(product_type) = unless_missing("ProductType", product)? else { return Ok(false) };
+
+        let is_workstation = product_type.eq_ignore_ascii_case("WinNT");
+        Ok(!is_workstation)
     }
 
     fn driver_start_type(&self, driver: &str) -> Result<Option<u32>, BitLockerError> {

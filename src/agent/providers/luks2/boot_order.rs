@@ -36,7 +36,7 @@ impl BootMount {
 
         let is_deferred =
             options.split(',').any(|option| matches!(option, "noauto" | "x-systemd.automount"));
-        (!is_deferred).then_some(Self { source, point })
+        if is_deferred { None } else { Some(Self { source, point }) }
     }
 }
 

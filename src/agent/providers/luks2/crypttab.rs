@@ -97,9 +97,8 @@ impl Entry {
     pub(super) fn key(&self) -> io::Result<Option<UnlockSecret>> {
         // The output of a keyscript is unknown, except for cat: the Calamares installer uses it as
         // the keyscript, and it only prints the key file.
-        if self
-            .option("keyscript")
-            .is_some_and(|script| !["/bin/cat", "/usr/bin/cat"].contains(&script))
+        if let Some(script) = self.option("keyscript")
+            && !["/bin/cat", "/usr/bin/cat"].contains(&script)
         {
             return Err(io::Error::other("it comes from a keyscript"));
         }

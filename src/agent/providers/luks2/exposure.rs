@@ -31,6 +31,7 @@ use self::boot_files::BootFileCache;
 use self::key_tests::{KeyTests, TestedKey};
 use self::memory::Memory;
 use self::survey::{Candidate, Survey};
+use self::tokens::SecureBoot;
 pub(crate) use self::tokens::has_secure_boot;
 pub(super) use self::tokens::needs_several_factors;
 use super::Luks2;
@@ -145,11 +146,8 @@ impl Luks2 {
 
         let metadata = self.tool.metadata(&volume.path).await?;
         let sys = self.options.kernel.sys.clone();
-        let secure_boot = self
-            .quick_read(Path::new("the firmware"), move || {
-                Ok(tokens::has_tpm(&sys).then(|| has_secure_boot(&sys)))
-            })
-            .await?;
+        let secure_boot =
+            self.quick_read(Path::new("the firmware"), move || Ok(SecureBoot::read(&sys))).await?;
 
         tokens::examine(volume, &metadata, secure_boot);
         Ok(())

@@ -373,7 +373,9 @@ impl Luks2 {
             self.tool.prefer_slot(path, number).await?;
         }
         if bound {
-            return Ok((!preferred).then_some(RecoveryOutcome::Preferred(own_key.name)));
+            let outcome =
+                if preferred { None } else { Some(RecoveryOutcome::Preferred(own_key.name)) };
+            return Ok(outcome);
         }
 
         let json = OwnToken::new(own_key.name).json(&[number]);

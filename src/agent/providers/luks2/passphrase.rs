@@ -150,7 +150,8 @@ impl Luks2 {
                 slots.insert(slot);
             }
         }
-        Ok((!slots.is_empty()).then_some(SecretMatch::Passphrase(slots)))
+
+        if slots.is_empty() { Ok(None) } else { Ok(Some(SecretMatch::Passphrase(slots))) }
     }
 
     pub(super) async fn add_typed_passphrase(

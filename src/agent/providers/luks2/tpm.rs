@@ -67,7 +67,9 @@ impl Luks2 {
         approved: u64,
         pin: Option<&Secret>,
     ) -> Result<(), VolumeError> {
-        if pin.is_some_and(|pin| !is_valid_pin(pin.expose_secret())) {
+        if let Some(pin) = pin
+            && !is_valid_pin(pin.expose_secret())
+        {
             return Err(VolumeError::InvalidPin(6));
         }
 

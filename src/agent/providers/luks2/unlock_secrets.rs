@@ -152,7 +152,7 @@ impl SystemUnlocks {
         };
 
         let is_lost = self.lost.lock().contains(&credential.name().id);
-        (!is_lost).then_some(credential)
+        if is_lost { None } else { Some(credential) }
     }
 
     /// Decrypts the admin key. Returns `None` if it is permanently lost; only then is it replaced.

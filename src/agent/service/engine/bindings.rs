@@ -548,7 +548,7 @@ impl Agent {
         blocker: Option<BindingBlocker>,
     ) -> Result<(), BindingError> {
         let interval = Duration::from_secs(self.config.keys.verify_interval_s);
-        let mut failure = (!listed.status.is_tested()).then(|| listed.cause.clone());
+        let mut failure = if listed.status.is_tested() { None } else { Some(listed.cause.clone()) };
 
         // After a start of the agent, a binding that has passed its test is not tested again at
         // once, because each test causes an audit record.

@@ -44,10 +44,12 @@ impl Agent {
 
     /// Returns true if an encrypted volume waits because the agent has no secret that unlocks it.
     pub(super) fn lacks_secret(&self, report: &VolumeReport, volume: &Volume) -> bool {
+        let Some(id) = volume.id else { return false };
+
         let unlocks = self.reconciler.unlocks();
         matches!(report.waiting, WaitReason::Person(_))
             && is_encrypted(volume)
-            && volume.id.is_some_and(|id| !unlocks.availability(volume, id).can_unlock)
+            && !unlocks.availability(volume, id).can_unlock
     }
 
     /// Runs a round, and a second one if the machine has a secret that the first round lacked. Then

@@ -73,12 +73,14 @@ fn known_file(name: &str) -> Option<&'static str> {
 /// Returns true if the last `rd.neednet` in these kernel arguments turns the network on.
 fn starts_network(arguments: &[u8]) -> bool {
     let text = String::from_utf8_lossy(arguments);
-    text.lines()
+    let last_value = text
+        .lines()
         .filter(|line| !line.starts_with('#'))
         .flat_map(str::split_whitespace)
         .rev()
-        .find_map(|word| word.strip_prefix("rd.neednet"))
-        .is_some_and(|value| !matches!(value, "=0" | "=no" | "=off"))
+        .find_map(|word| word.strip_prefix("rd.neednet"));
+
+    !matches!(last_value, None | Some("=0" | "=no" | "=off"))
 }
 
 impl Visitor for Image {
@@ -123,7 +125,7 @@ impl Image {
         let has_network = has_file(INITRAMFS_TOOLS_HOOK)
             || self.starts_network
             || starts_network(kernel_arguments);
-        (!has_network).then_some(NO_NETWORK)
+        if has_network { None } else { Some(NO_NETWORK) }
     }
 }
 

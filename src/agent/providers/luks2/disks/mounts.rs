@@ -199,7 +199,8 @@ pub(super) fn read_other_namespaces(proc: &Path, known: &[Mount]) -> io::Result<
 
     for entry in std::fs::read_dir(proc)? {
         let entry = entry?;
-        if entry.file_name().to_str().is_none_or(|name| name.parse::<u32>().is_err()) {
+        let is_process = entry.file_name().to_str().is_some_and(|name| name.parse::<u32>().is_ok());
+        if !is_process {
             continue;
         }
 

@@ -90,11 +90,14 @@ impl<'a> Places<'a> {
 
     /// Returns true if the volume at this path is a file, or the loop device of a file.
     pub(in crate::providers::luks2) fn is_image_file(&self, volume: &Path) -> bool {
-        self.graph
-            .devices
-            .iter()
-            .find(|(name, _)| self.graph.path_of(name) == volume)
-            .is_none_or(|(_, device)| device.backing_path.is_some())
+        let block_device =
+            self.graph.devices.iter().find(|(name, _)| self.graph.path_of(name) == volume);
+
+        match block_device {
+            Some((_, device)) => device.backing_path.is_some(),
+            // A volume that is not a block device can only be a file.
+            None => true,
+        }
     }
 
     /// Returns the device with this path or tag; `None` if it is not attached.

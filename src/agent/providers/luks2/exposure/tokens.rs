@@ -32,6 +32,26 @@ enum Requirement {
     SmartCard,
 }
 
+/// The state of Secure Boot, as far as it matters to the machine's TPM enrolments.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SecureBoot {
+    /// The machine has no TPM, so no enrolment on it can rely on Secure Boot.
+    NoTpm,
+    Disabled,
+    Enabled,
+}
+
+impl SecureBoot {
+    /// Reads the state from sysfs.
+    pub(super) fn read(sys: &Path) -> Self {
+        if !has_tpm(sys) {
+            return Self::NoTpm;
+        }
+
+        if has_secure_boot(sys) { Self::Enabled } else { Self::Disabled }
+    }
+}
+
 /// Returns true if sysfs shows that the machine has a TPM.
 pub(super) fn has_tpm(sys: &Path) -> bool {
     sys.join("class/tpm/tpm0").exists()
@@ -49,8 +69,7 @@ const fn is_on(variable: &[u8]) -> bool {
 }
 
 /// Records the findings of all tokens, and corrects the types of the slots that Clevis uses.
-/// `has_secure_boot` is `None` if the machine has no TPM.
-pub(super) fn examine(volume: &mut Volume, metadata: &Metadata, has_secure_boot: Option<bool>) {
+pub(super) fn examine(volume: &mut Volume, metadata: &Metadata, secure_boot: SecureBoot) {
     let opening_slots = metadata.opening_slots();
     for token in metadata.tokens().values() {
         let is_of_token =
@@ -65,14 +84,15 @@ pub(super) fn examine(volume: &mut Volume, metadata: &Metadata, has_secure_boot:
 
         // An enrolment that no longer unlocks may have been made while Secure Boot was on, which
         // only the volume's history can show. So this records just whether Secure Boot matters.
-        let relies_on_secure_boot = has_secure_boot.is_some() && depends_on_secure_boot(token);
+        let relies_on_secure_boot =
+            secure_boot != SecureBoot::NoTpm && depends_on_secure_boot(token);
         for protector in volume.protectors.iter_mut().filter(|protector| is_of_token(protector)) {
             if let ProtectorType::StaleTpm(stale) = &mut protector.kind {
                 stale.relies_on_secure_boot = relies_on_secure_boot;
             }
         }
 
-        let lacks_secure_boot = has_secure_boot == Some(false)
+        let lacks_secure_boot = secure_boot == SecureBoot::Disabled
             && volume.protectors.iter().filter(|protector| is_of_token(protector)).any(
                 |protector| {
                     protector.kind.may_be_tpm_without_pin()
