@@ -265,7 +265,9 @@ impl TokenRules {
         if header.crit.is_some() {
             return Err(TokenError::Malformed("it has critical extensions"));
         }
-        if !header.typ.as_deref().is_none_or(is_type_of_access_tokens) {
+        if let Some(token_type) = header.typ.as_deref()
+            && !is_type_of_access_tokens(token_type)
+        {
             return Err(TokenError::NotAnAccessToken);
         }
 

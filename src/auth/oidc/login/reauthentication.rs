@@ -99,7 +99,7 @@ impl Reauthentication {
             ));
         }
 
-        (!candidates.is_empty()).then(|| candidates.join(".\n\n"))
+        if candidates.is_empty() { None } else { Some(candidates.join(".\n\n")) }
     }
 
     pub(super) const fn sends_prompt(self) -> bool {
@@ -139,12 +139,14 @@ impl Metadata {
     pub fn advice_without_pkce(&self) -> Option<String> {
         let is_listed =
             self.code_challenge_methods_supported.iter().flatten().any(|method| method == "S256");
-        (!is_listed).then(|| {
-            format!(
-                "The provider does not list PKCE, which the portal always uses, so an \
-                 administrator should {ENABLE_PKCE}"
-            )
-        })
+        if is_listed {
+            return None;
+        }
+
+        Some(format!(
+            "The provider does not list PKCE, which the portal always uses, so an administrator \
+             should {ENABLE_PKCE}"
+        ))
     }
 }
 
