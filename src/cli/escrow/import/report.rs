@@ -222,7 +222,7 @@ impl ImportView {
                     place: format_location(),
                     computer,
                     protector_id,
-                    why: reason,
+                    why: reason.to_string(),
                 });
                 None
             }
@@ -307,10 +307,10 @@ impl ImportView {
     }
 
     pub(super) fn exit(&self) -> Exit {
-        let servers_lack_data = self
-            .missing
-            .as_ref()
-            .is_some_and(|missing| !missing.is_empty() || self.fills_more_than_times);
+        let servers_lack_data = match &self.missing {
+            Some(missing) => !missing.is_empty() || self.fills_more_than_times,
+            None => false,
+        };
 
         if self.proposals.iter().any(|proposal| proposal.is_required) {
             Exit::Usage

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use holdfast_client::console::CliError;
 use holdfast_client::{Client, ErrorReason, ImportMode, ImportOutcome, NewImport};
-use holdfast_core::domain::{DeviceId, ProtectorId, Text, User, VolumeId, limits};
+use holdfast_core::domain::{DeviceId, FieldError, ProtectorId, Text, User, VolumeId, limits};
 use holdfast_import::{Computer, FoundKey, SpillError, SpillList, VolumeName};
 use holdfast_proto::v1;
 
@@ -15,6 +15,8 @@ pub(crate) const BATCH_SIZE: usize = limits::MAX_IMPORTED_KEYS / 4;
 const MAX_PACKAGE_BYTES: usize = 60 * 1024;
 /// Maximum number of derived ids that are tried for one computer's imported keys that have no id.
 const MAX_KEYS_WITHOUT_ID: u32 = 1000;
+/// The position from which the first id is derived for a key that has none.
+const FIRST_POSITION: u32 = 1;
 
 /// Converts the failure of a temporary file to the error of the command.
 pub(crate) fn spill_error(error: SpillError) -> CliError {
@@ -30,26 +32,52 @@ pub(crate) struct SentKey {
     pub(crate) differences: Vec<v1::ImportDifference>,
 }
 
+/// The reason why a key from an import source cannot be sent to the servers.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum KeyRefusal {
+    #[error("has neither an id nor a computer: no search could find it")]
+    Unidentified,
+    #[error(transparent)]
+    InvalidField(#[from] FieldError),
+}
+
+/// Where the id of a key comes from.
+#[derive(Clone, Copy)]
+enum IdOrigin {
+    /// The import source has an id for the key.
+    Source,
+    /// The id is derived from the key's assumed position, from 1, among its computer's keys without
+    /// an id.
+    Derived { position: u32 },
+}
+
 /// A key from an import source that is ready to be sent to the servers.
 pub(crate) struct PendingKey {
-    location: String,
+    origin: KeyOrigin,
     key: NewImport,
-    /// The key's assumed position, from 1, among its computer's keys without an id; 0 if it has an
-    /// id.
-    number: u32,
+}
+
+/// The facts about a pending key that are not sent to the servers.
+struct KeyOrigin {
+    location: String,
+    id: IdOrigin,
 }
 
 impl PendingKey {
     /// Prepares a key, or returns why it is refused. Anything that is left out is added to `notes`.
-    pub(crate) fn new(found_key: FoundKey, notes: &mut SpillList<String>) -> Result<Self, String> {
+    pub(crate) fn new(
+        found_key: FoundKey,
+        notes: &mut SpillList<String>,
+    ) -> Result<Self, KeyRefusal> {
         let host_name = found_key.computer.qualified_name();
-        let lacks_id = found_key.protector.is_none();
-        let number = u32::from(lacks_id);
-        if lacks_id && host_name.is_empty() {
-            return Err("has neither an id nor a computer: no search could find it".to_owned());
-        }
+        let id_origin = match found_key.protector {
+            Some(_) => IdOrigin::Source,
+            None if host_name.is_empty() => return Err(KeyRefusal::Unidentified),
+            None => IdOrigin::Derived { position: FIRST_POSITION },
+        };
+        let protector =
+            found_key.protector.unwrap_or_else(|| derive_key_id(&host_name, FIRST_POSITION));
 
-        let protector = found_key.protector.unwrap_or_else(|| derive_key_id(&host_name, number));
         let Computer { serial_number, source_guid, source_id, .. } = &found_key.computer;
         // Machines with one name and different serial numbers or source ids are different devices.
         let identifiers = [("serial", serial_number), ("guid", source_guid), ("id", source_id)];
@@ -65,13 +93,15 @@ impl PendingKey {
         }
 
         let serial_number = Text::serial_number("its serial number", serial_number);
-        let place = found_key.location.to_string();
-        let mut package = found_key.package;
-        if package.as_ref().is_some_and(|package| !(1..=MAX_PACKAGE_BYTES).contains(&package.len()))
-        {
-            package = None;
-            notes.push(format!("{place}: the key package is empty or too large, and left out"));
-        }
+        let location = found_key.location.to_string();
+        let package = match found_key.package {
+            Some(package) if package.is_empty() || package.len() > MAX_PACKAGE_BYTES => {
+                let note = "the key package is empty or too large, and left out";
+                notes.push(format!("{location}: {note}"));
+                None
+            }
+            package => package,
+        };
 
         let source_volume = found_key.volume.map(|volume| match volume {
             VolumeName::Guid(id) => id,
@@ -83,29 +113,25 @@ impl PendingKey {
         let key = NewImport {
             device: DeviceId::of_name(&device_name),
             protector,
-            host_name: Text::name("its computer", host_name).map_err(|error| error.to_string())?,
-            serial_number: serial_number.map_err(|error| error.to_string())?,
+            host_name: Text::name("its computer", host_name)?,
+            serial_number: serial_number?,
             volume_kind: found_key.volume_kind,
             key: found_key.key,
             package,
             created: found_key.created.unwrap_or_default(),
             disclosed: found_key.disclosed,
             source_volume,
-            user: found_key
-                .user
-                .map(|user| user.parse::<User>())
-                .transpose()
-                .map_err(|error| error.to_string())?,
+            user: found_key.user.map(|user| user.parse::<User>()).transpose()?,
         };
-        Ok(Self { location: place, key, number })
+        Ok(Self { origin: KeyOrigin { location, id: id_origin }, key })
     }
 }
 
-/// Derives an id for a key that has none, from its computer's name and a number. The domain is left
-/// out, because a later import may or may not know it.
-fn derive_key_id(host_name: &str, number: u32) -> ProtectorId {
+/// Derives an id for a key that has none, from its computer's name and a position. The domain is
+/// left out, because a later import may or may not know it.
+fn derive_key_id(host_name: &str, position: u32) -> ProtectorId {
     let name = host_name.split_once('.').map_or(host_name, |(name, _)| name);
-    ProtectorId::new(DeviceId::of_name(&format!("{name}/{number}")).uuid())
+    ProtectorId::new(DeviceId::of_name(&format!("{name}/{position}")).uuid())
 }
 
 /// Sends a batch of keys for import and returns their outcomes. A key without an id gets the first
@@ -120,9 +146,9 @@ pub(crate) async fn send_batch(
     while !pending.is_empty() {
         let mut keys = Vec::with_capacity(pending.len());
         let mut origins = Vec::with_capacity(pending.len());
-        for PendingKey { location: place, key, number } in pending.drain(..) {
+        for PendingKey { origin, key } in pending.drain(..) {
             keys.push(key);
-            origins.push((place, number));
+            origins.push(origin);
         }
 
         let keys = Arc::new(keys);
@@ -139,26 +165,28 @@ pub(crate) async fn send_batch(
             CliError::failed("the outcome of some keys is unknown: run the import again")
         })?;
 
-        for (((place, number), mut key), (outcome, differences)) in
-            origins.into_iter().zip(keys).zip(outcomes)
-        {
+        let batch = origins.into_iter().zip(keys).map(|(origin, key)| PendingKey { origin, key });
+        for (PendingKey { mut origin, mut key }, (outcome, differences)) in batch.zip(outcomes) {
             // If a derived id already holds a different key, send the key again with the computer's
-            // next derived id. A key with an id of its own has the number 0, and is never retried.
-            if outcome == ImportOutcome::Different && (1..MAX_KEYS_WITHOUT_ID).contains(&number) {
-                let number = number + 1;
-                key.protector = derive_key_id(key.host_name.as_str(), number);
-                pending.push(PendingKey { location: place, key, number });
-            } else {
-                let computer = key.host_name.to_string();
-                let protector = key.protector;
-                sent_keys.push(SentKey {
-                    location: place,
-                    computer,
-                    protector,
-                    outcome,
-                    differences,
-                });
+            // next derived id.
+            if outcome == ImportOutcome::Different
+                && let IdOrigin::Derived { position } = origin.id
+                && position < MAX_KEYS_WITHOUT_ID
+            {
+                let position = position + 1;
+                origin.id = IdOrigin::Derived { position };
+                key.protector = derive_key_id(key.host_name.as_str(), position);
+                pending.push(PendingKey { origin, key });
+                continue;
             }
+
+            sent_keys.push(SentKey {
+                location: origin.location,
+                computer: key.host_name.to_string(),
+                protector: key.protector,
+                outcome,
+                differences,
+            });
         }
     }
 

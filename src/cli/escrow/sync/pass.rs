@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use holdfast_client::{Client, ImportMode, ImportOutcome};
+use holdfast_client::{Client, ImportMode, ImportOutcome, MissingImports};
 use holdfast_core::domain::{ProtectorId, Timestamp, limits};
 use holdfast_import::SharedKey;
 use holdfast_proto::v1;
@@ -101,21 +101,12 @@ impl<'a> Synchroniser<'a> {
         let mut missing = self.client.missing_imports(&listing.ids).await?;
         missing.escrowed.retain(|id| !self.duplicates.contains(id));
 
-        // A full listing starts a new comparison. The refusals so far move to `logged`, so that
-        // they are not logged again, and are forgotten once the servers no longer lack their keys.
         if listing.is_full {
             self.keys = listing.ids.len();
-            self.logged.append(&mut self.refused);
-            let wanted_ids: BTreeSet<_> = missing.unknown.iter().chain(&missing.escrowed).collect();
-            self.logged.retain(|id, _| wanted_ids.contains(id) || *id == NO_ID);
+            self.start_comparison(&missing);
         }
-
-        // If the source audits every read of a key, do not read a refused key again: keep it
-        // refused, and leave it out of this pass.
         if self.source.audits_reads() {
-            self.refused.append(&mut self.logged);
-            missing.unknown.retain(|id| !self.refused.contains_key(id));
-            missing.escrowed.retain(|id| !self.refused.contains_key(id));
+            self.skip_refused_keys(&mut missing);
         }
 
         // New keys come first, because a sealed cluster can store them but cannot compare keys.
@@ -130,6 +121,24 @@ impl<'a> Synchroniser<'a> {
         }
 
         self.source.finish()
+    }
+
+    /// Starts a new comparison after a full listing. The refusals so far move to `logged`, so that
+    /// they are not logged again, and are forgotten once the servers no longer lack their keys.
+    fn start_comparison(&mut self, missing: &MissingImports) {
+        self.logged.append(&mut self.refused);
+
+        let wanted_ids: BTreeSet<_> = missing.unknown.iter().chain(&missing.escrowed).collect();
+        self.logged.retain(|id, _| wanted_ids.contains(id) || *id == NO_ID);
+    }
+
+    /// Keeps the refused keys refused and removes them from `missing`, so that a source that audits
+    /// every read of a key is not asked for them again.
+    fn skip_refused_keys(&mut self, missing: &mut MissingImports) {
+        self.refused.append(&mut self.logged);
+
+        missing.unknown.retain(|id| !self.refused.contains_key(id));
+        missing.escrowed.retain(|id| !self.refused.contains_key(id));
     }
 
     async fn import(&mut self, ids: &[ProtectorId]) -> Result<(), Failure> {
@@ -159,7 +168,7 @@ impl<'a> Synchroniser<'a> {
 
             match PendingKey::new(key, &mut merged.notes) {
                 Ok(pending_key) => pending.push(pending_key),
-                Err(reason) => self.record_refusal(id, &computer, &reason),
+                Err(reason) => self.record_refusal(id, &computer, &reason.to_string()),
             }
         }
 
@@ -197,11 +206,14 @@ impl<'a> Synchroniser<'a> {
     }
 
     fn record_refusal(&mut self, id: Option<ProtectorId>, computer: &str, reason: &str) {
-        let prefix = id.map(|id| format!(" {}", id.prefix())).unwrap_or_default();
+        let key = match id {
+            Some(id) => format!("the key {} of {computer} {reason}", id.prefix()),
+            None => format!("the key of {computer} {reason}"),
+        };
         let id = id.unwrap_or(NO_ID);
-        let key = format!("the key{prefix} of {computer} {reason}");
 
-        if !self.logged.contains_key(&id) && !self.refused.contains_key(&id) {
+        let was_logged = self.logged.contains_key(&id) || self.refused.contains_key(&id);
+        if !was_logged {
             tracing::warn!(
                 event = "sync.key_refused",
                 source = self.name,
