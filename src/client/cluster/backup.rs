@@ -83,6 +83,6 @@ impl IncomingBackup {
             .ok_or_else(|| ClientError::BadResponse(cut_off.to_owned()))?;
 
         self.done_bytes = self.done_bytes.max(piece.done_bytes);
-        Ok((!piece.complete).then_some(piece.data))
+        if piece.complete { Ok(None) } else { Ok(Some(piece.data)) }
     }
 }

@@ -85,7 +85,7 @@ impl From<v1::NetworkBinding> for BindingView {
 
 /// Converts a protobuf string, which is empty if it is absent, to an `Option`.
 fn non_empty(text: String) -> Option<String> {
-    (!text.is_empty()).then_some(text)
+    if text.is_empty() { None } else { Some(text) }
 }
 
 impl NetworkUnlockView {
