@@ -161,7 +161,8 @@ pub(super) fn ca_not_after(der: &[u8], public_key: &[u8]) -> Result<Timestamp, C
     }
 
     let key = certified_key(certificate.public_key());
-    if key.is_none_or(|key| key != public_key) {
+    let is_same_key = key.is_some_and(|key| key == public_key);
+    if !is_same_key {
         return Err(CertificateError::KeyType);
     }
 

@@ -240,7 +240,7 @@ enum Marker<'a> {
 fn parse_marker(line: &str) -> Option<Marker<'_>> {
     let label_after = |prefix: &str| {
         let name = line.strip_prefix(prefix)?.strip_suffix("-----")?;
-        (!name.contains('-')).then_some(name)
+        if name.contains('-') { None } else { Some(name) }
     };
 
     if let Some(name) = label_after("-----BEGIN ") {

@@ -63,7 +63,8 @@ impl DeviceScope {
             return Err(FieldError::new("groups", problem));
         }
 
-        Ok(Self((!groups.is_empty()).then_some(groups)))
+        let scope = if groups.is_empty() { None } else { Some(groups) };
+        Ok(Self(scope))
     }
 
     /// Returns the groups of the scope in ascending order; empty if the scope is all devices.
@@ -78,7 +79,8 @@ impl DeviceScope {
 
     /// Returns true if the scope includes a device that is in `groups`.
     pub fn covers(&self, groups: &BTreeSet<GroupName>) -> bool {
-        self.0.as_ref().is_none_or(|scope| !scope.is_disjoint(groups))
+        let Some(scope) = &self.0 else { return true };
+        !scope.is_disjoint(groups)
     }
 
     /// Returns true if the scope includes all devices of `group`.
