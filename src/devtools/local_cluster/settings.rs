@@ -27,7 +27,10 @@ pub(super) fn split_off(config: &mut toml::Table) -> toml::Table {
     }
 
     // Remove the sections that are now empty.
-    config.retain(|_, section| section.as_table().is_none_or(|section| !section.is_empty()));
+    config.retain(|_, section| match section.as_table() {
+        Some(table) => !table.is_empty(),
+        None => true,
+    });
     settings
 }
 
