@@ -103,7 +103,9 @@ impl<'a, S: Store> Plan<'a, S> {
         // dual control therefore come first (`false` sorts before `true`), so that a device is
         // never placed without its dual control.
         self.placements.sort_by_key(|row| {
-            !row.details.get(Detail::Group).is_some_and(|group| self.dual_control.contains(group))
+            let group = row.details.get(Detail::Group);
+            let has_dual_control = group.is_some_and(|group| self.dual_control.contains(group));
+            !has_dual_control
         });
         self.rows.into_iter().chain(self.placements).collect()
     }

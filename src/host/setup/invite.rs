@@ -425,7 +425,8 @@ impl Inviter<'_> {
             }
         }
 
-        if member(&status, node).is_none_or(|member| !member.voter) {
+        let is_voter = member(&status, node).is_some_and(|member| member.voter);
+        if !is_voter {
             self.printer.progress(format!(
                 "server {node} is catching up. If this command is interrupted, run it again"
             ));

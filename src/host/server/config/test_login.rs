@@ -192,7 +192,8 @@ fn ask_for_callback(login: &Login<'_>, printer: Printer) -> Result<String, CliEr
 
     let address = read_line()?;
     let mut parts = address.trim().split(['?', '#']);
-    if !parts.next().is_some_and(|page| page.ends_with(CALLBACK_PATH)) {
+    let is_callback = parts.next().is_some_and(|page| page.ends_with(CALLBACK_PATH));
+    if !is_callback {
         let fault = format!(
             "the browser did not reach {callback}. Check that this redirect URI is registered at \
              the provider"

@@ -88,12 +88,15 @@ impl Survey<'_> {
                 )));
             }
 
+            let is_voter = member.voter;
+            let own_join = pending_join.filter(|join| join.node == node);
+            let is_allowed = joining.iter().all(|denial| denial.joining_node_id != node.get());
+
             // A non-voter whose join is still denied counts as running only if the host presents
             // the denied certificate.
-            let denied = pending_join.filter(|join| join.node == node).map(|join| join.certificate);
-            let is_denied = joining.iter().any(|denial| denial.joining_node_id == node.get());
-            if member.voter || denied.is_some() || !is_denied {
-                let is_voter = member.voter;
+            let presents_denied_certificate = own_join.is_some();
+            if is_voter || is_allowed || presents_denied_certificate {
+                let denied = own_join.map(|join| join.certificate);
                 return Ok(HostState::Running(Running::Member { node, is_voter, denied }));
             }
         }

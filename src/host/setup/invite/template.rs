@@ -111,10 +111,12 @@ impl Template {
 /// Returns a shared key whose value would be wrong on another host.
 fn host_specific_key(layer: &Layer) -> Option<&'static str> {
     let is_own_address = |address: Option<std::net::SocketAddr>| {
-        address.is_some_and(|address| !address.ip().is_unspecified() && !address.ip().is_loopback())
+        let Some(address) = address else { return false };
+        !address.ip().is_unspecified() && !address.ip().is_loopback()
     };
     let is_own_path = |path: &Option<PathBuf>| {
-        path.as_ref().is_some_and(|path| !OWN_DIRECTORIES.iter().any(|dir| path.starts_with(dir)))
+        let Some(path) = path else { return false };
+        !OWN_DIRECTORIES.iter().any(|dir| path.starts_with(dir))
     };
 
     let keys = [
