@@ -193,7 +193,8 @@ pub(super) fn id(text: &str) -> Option<ProtectorId> {
 
 /// Returns the volume with this GUID; `None` for the nil GUID, which stands for an unknown volume.
 pub(super) fn volume_of_guid(guid: ProtectorId) -> Option<VolumeName> {
-    (!guid.uuid().is_nil()).then(|| VolumeName::Guid(VolumeId::new(guid.uuid())))
+    let uuid = guid.uuid();
+    if uuid.is_nil() { None } else { Some(VolumeName::Guid(VolumeId::new(uuid))) }
 }
 
 /// Parses a volume's id: a GUID in any form that [`id`] accepts or in a path such as

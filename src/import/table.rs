@@ -416,7 +416,9 @@ impl<'a> TableImporter<'a> {
         results: &mut ImportResult,
     ) {
         // A volume's other protectors, such as its TPM, have ids but no password.
-        if cell(&self.columns, row, "protector").is_some_and(|kind| !is_password_protector(kind)) {
+        if let Some(kind) = cell(&self.columns, row, "protector")
+            && !is_password_protector(kind)
+        {
             results.add_computer(&metadata(None).computer);
             return;
         }

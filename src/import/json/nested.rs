@@ -30,6 +30,18 @@ pub(super) struct Cell {
     pub(super) text: Option<Zeroizing<String>>,
 }
 
+/// The members of an object, grouped by their part in the rows.
+struct Members<'a> {
+    /// The object's own values.
+    cells: Vec<Cell>,
+    /// The values of nested objects that hold no keys.
+    side: Vec<Cell>,
+    /// The names and values of the members that have rows of their own.
+    children: Vec<(&'a String, &'a Value)>,
+    /// Whether one of the object's own values is a key or a key's id.
+    has_key: bool,
+}
+
 /// Calls `add` for each row of a record, until it fails.
 pub(super) fn for_each_row<E>(
     record: &Object,
@@ -47,24 +59,7 @@ fn descend<E>(
     add: &mut impl FnMut(Vec<Cell>) -> Result<(), E>,
 ) -> Result<(), E> {
     let is_map = is_map(object);
-    let mut cells = Vec::new();
-    let mut side = Vec::new();
-    let mut children = Vec::new();
-    let mut has_key = false;
-    for (name, value) in object {
-        let path = format!("{prefix}{name}");
-        let is_wanted = is_key_member(name, value);
-        if is_wanted && (is_map || !is_scalar(value)) {
-            children.push((name, value));
-        } else if name == "VolumeType" && object.contains_key("KeyProtector") {
-            cells.push(cell(path, name, &volume_type(value)));
-        } else if is_scalar(value) {
-            has_key |= is_wanted;
-            cells.push(cell(path, name, value));
-        } else if !is_data(name, value) {
-            flatten(path, value, &mut side);
-        }
-    }
+    let Members { mut cells, side, children, has_key } = classify_members(object, prefix, is_map);
 
     cells.extend(outer.iter().cloned().chain(side));
     if has_key || children.is_empty() {
@@ -72,15 +67,7 @@ fn descend<E>(
         add(row)?;
     }
 
-    // Prepare the cells that nested rows inherit: drop this object's keys, and keep labels only for
-    // the fields that also apply to nested keys.
-    cells.retain(|cell| !cell.text.as_ref().is_some_and(|text| holds_key(text)));
-    for cell in &mut cells {
-        if !field_of(&cell.label).is_some_and(|field| INHERITED.contains(&field)) {
-            cell.label.clear();
-        }
-    }
-
+    let cells = inheritable_cells(cells);
     for (name, value) in children {
         let path = format!("{prefix}{}", if is_map { "*" } else { name });
         let label = if is_drive(name) { "drive" } else { "" };
@@ -105,6 +92,49 @@ fn descend<E>(
     }
 
     Ok(())
+}
+
+/// Groups the members of the object whose path is `prefix`.
+fn classify_members<'a>(object: &'a Object, prefix: &str, is_map: bool) -> Members<'a> {
+    let mut cells = Vec::new();
+    let mut side = Vec::new();
+    let mut children = Vec::new();
+    let mut has_key = false;
+
+    for (name, value) in object {
+        let path = format!("{prefix}{name}");
+        let is_wanted = is_key_member(name, value);
+        if is_wanted && (is_map || !is_scalar(value)) {
+            children.push((name, value));
+        } else if name == "VolumeType" && object.contains_key("KeyProtector") {
+            cells.push(cell(path, name, &volume_type(value)));
+        } else if is_scalar(value) {
+            has_key |= is_wanted;
+            cells.push(cell(path, name, value));
+        } else if !is_data(name, value) {
+            flatten(path, value, &mut side);
+        }
+    }
+
+    Members { cells, side, children, has_key }
+}
+
+/// Returns the cells that nested rows inherit. The object's keys are dropped, and only the fields
+/// that also apply to nested keys keep their labels.
+fn inheritable_cells(mut cells: Vec<Cell>) -> Vec<Cell> {
+    cells.retain(|cell| match &cell.text {
+        Some(text) => !holds_key(text),
+        None => true,
+    });
+
+    for cell in &mut cells {
+        let is_inherited = field_of(&cell.label).is_some_and(|field| INHERITED.contains(&field));
+        if !is_inherited {
+            cell.label.clear();
+        }
+    }
+
+    cells
 }
 
 /// Converts a volume type of `Get-BitLockerVolume`. It writes 1 for a data volume, which would

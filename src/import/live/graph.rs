@@ -310,7 +310,8 @@ impl Client<'_> {
     async fn next_page(&self, next: &mut Option<String>) -> Result<Option<Value>, GraphError> {
         let Some(url) = next.take() else { return Ok(None) };
         let mut page = self.get(&url).await?;
-        if !page.get("value").is_some_and(Value::is_array) {
+        let has_list = page.get("value").is_some_and(Value::is_array);
+        if !has_list {
             return Err(response_error(&url, "the response has no list"));
         }
 
