@@ -119,8 +119,10 @@ pub(super) async fn rate_limit(
 /// Returns true if a portal with the address `url` refuses a request with these headers. An empty
 /// `url` allows any host name.
 pub(super) fn is_other_host(url: &str, headers: &HeaderMap) -> bool {
+    let Some(own_host) = url.strip_prefix("https://") else { return false };
+
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    url.strip_prefix("https://").is_some_and(|own| !host.eq_ignore_ascii_case(own))
+    !host.eq_ignore_ascii_case(own_host)
 }
 
 #[cfg(test)]

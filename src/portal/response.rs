@@ -110,10 +110,10 @@ impl Detail {
             return Some(Self::Forbidden { action, requirement: metadata.remove("requirement") });
         }
 
-        let has_replaced = status
-            .get_details_error_info()
-            .is_some_and(|info| info.metadata.get("replaced").is_some_and(|ids| !ids.is_empty()));
-        if has_replaced {
+        if let Some(info) = status.get_details_error_info()
+            && let Some(replaced_ids) = info.metadata.get("replaced")
+            && !replaced_ids.is_empty()
+        {
             return Some(Self::Replaced);
         }
 
