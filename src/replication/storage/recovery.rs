@@ -45,18 +45,19 @@ pub enum RecoveryError {
         source: StateStoreError,
     },
     /// The state store holds entries that the log lacks (I7). An entry is never applied before it
-    /// is in the log (I2), so the log has lost those entries.
+    /// is in the log (I2), so the log has lost those entries. The log either ends before the last
+    /// applied entry, or ends at the same index with an entry of another term.
     #[error(
-        "the log lost entries: it ends at index {log}, and this node has applied entries up to \
-         {view}. It may have acknowledged entries that it no longer has, so it must not come back \
-         under this id: remove the node from the cluster, and add it with an empty data directory \
-         under a new id (see \"Replace a server\" in the manual)"
+        "the log lost entries: it ends at index {log}, and lacks the entry that this node applied \
+         at index {applied}. The node may have acknowledged entries that it no longer has, so it \
+         must not come back under this id: remove the node from the cluster, and add it with an \
+         empty data directory under a new id (see \"Replace a server\" in the manual)"
     )]
     LogShortened {
         /// The last index in the log.
         log: u64,
         /// The last index applied to the state store.
-        view: u64,
+        applied: u64,
     },
     /// The state has a version that this program does not support.
     #[error(transparent)]
@@ -86,19 +87,21 @@ pub enum RecoveryError {
 
 /// The reason why an existing state store is not used at startup.
 #[derive(Debug, thiserror::Error)]
-enum DiscardReason {
+enum UnusableReason {
     #[error("it can't be opened or checked: {0}")]
     Damaged(#[from] StateStoreError),
     #[error("its engine panicked")]
     Panicked,
-    #[error("earlier starts found it damaged, or did not finish its check")]
+    #[error("its engine hangs")]
     Hung,
+    #[error("earlier starts found it damaged, or did not finish its check")]
+    FailedEarlier,
     #[error("it can't be read: {0}")]
     Thread(#[from] std::io::Error),
-    #[error("it ends at {view:?}, which is ahead of the log's end at {log:?}")]
-    AheadOfLog { view: Option<Position>, log: Option<Position> },
-    #[error("it ends at {view:?}, before the log begins, after {purged:?}")]
-    BehindLog { view: Option<Position>, purged: Option<Position> },
+    #[error("it ends at {applied:?}, which is not in the log that ends at {log:?}")]
+    NotInLog { applied: Option<Position>, log: Option<Position> },
+    #[error("it ends at {applied:?}, before the log begins, after {purged:?}")]
+    BehindLog { applied: Option<Position>, purged: Option<Position> },
 }
 
 /// Opens the state store in `dir`, or rebuilds it. Blocks. After an unclean shutdown it verifies
@@ -120,25 +123,25 @@ pub fn open_state_store(
     let open_result = if may_open {
         open_if_usable(dir, options, bounds, snapshots)
     } else {
-        Err(DiscardReason::Hung)
+        Err(UnusableReason::FailedEarlier)
     };
 
     match open_result {
-        Ok(Some(view)) => return Ok(view),
-        Ok(None) => {
+        Ok(store) => return Ok(store),
+        Err(UnusableReason::Hung) => {
             StateStore::mark_hung(dir);
             return Err(RecoveryError::Hung(dir.to_owned()));
         }
-        Err(DiscardReason::AheadOfLog { view, log }) => {
+        Err(UnusableReason::NotInLog { applied, log }) => {
             // Keep the state store, so that every later start also detects that the log has lost
             // entries.
             StateStore::reset_recovery_attempts(dir).map_err(store_error)?;
             let log = index(log).unwrap_or(0);
-            let view = index(view).unwrap_or(0);
-            return Err(RecoveryError::LogShortened { log, view });
+            let applied = index(applied).unwrap_or(0);
+            return Err(RecoveryError::LogShortened { log, applied });
         }
         // Do not discard the state store: it is intact, and a newer program can use it.
-        Err(DiscardReason::Damaged(StateStoreError::Store(
+        Err(UnusableReason::Damaged(StateStoreError::Store(
             newer @ StoreError::NewerState { .. },
         ))) => {
             StateStore::reset_recovery_attempts(dir).map_err(store_error)?;
@@ -155,8 +158,8 @@ pub fn open_state_store(
     }
 
     StateStore::discard(dir).map_err(store_error)?;
-    let view = StateStore::open(dir, options).map_err(store_error)?;
-    rebuild(view, bounds, snapshots)
+    let store = StateStore::open(dir, options).map_err(store_error)?;
+    rebuild(store, dir, bounds, snapshots)
 }
 
 /// Returns true if the log and the snapshots yield the state without the state store. Reads the
@@ -178,42 +181,42 @@ pub fn open_state_store_in_memory(
     bounds: LogBounds,
     snapshots: &Snapshots,
 ) -> Result<StateStore, RecoveryError> {
-    rebuild(StateStore::in_memory_with(options), bounds, snapshots)
+    // This state store has no directory, so an error calls it "the state store in memory".
+    rebuild(StateStore::in_memory_with(options), Path::new("memory"), bounds, snapshots)
 }
 
-/// Runs work that uses the state store's engine, which may panic or hang on damaged files. Returns
-/// `None` if it hangs.
+/// Runs work that uses the state store's engine, which may panic or hang on damaged files.
 fn run_guarded<T: Send + 'static>(
     work: impl FnOnce(&Progress) -> Result<T, StateStoreError> + Send + 'static,
-) -> Result<Option<T>, DiscardReason> {
+) -> Result<T, UnusableReason> {
     let outcome = run_with_watchdog(STALL_TIMEOUT, |progress| {
         catch_engine_panic(|| work(progress)).map_err(drop)
     })?;
 
     match outcome {
-        None => Ok(None),
-        Some(Ok(result)) => Ok(Some(result?)),
-        Some(Err(())) => Err(DiscardReason::Panicked),
+        None => Err(UnusableReason::Hung),
+        Some(Ok(result)) => result.map_err(UnusableReason::Damaged),
+        Some(Err(())) => Err(UnusableReason::Panicked),
     }
 }
 
-/// Opens the state store if it is usable. Returns `None` if the engine hangs on it.
+/// Opens the state store if it is usable.
 fn open_if_usable(
     dir: &Path,
     options: StateStoreOptions,
     bounds: LogBounds,
     snapshots: &Snapshots,
-) -> Result<Option<StateStore>, DiscardReason> {
+) -> Result<StateStore, UnusableReason> {
     let path = dir.to_owned();
-    let opened = run_guarded(move |progress| {
-        let view = StateStore::open_with_progress(&path, options, progress)?;
-        let meta = view.engine_state_meta()?.unwrap_or_default();
-        Ok((view, meta.position, meta.records))
+    let (mut store, meta) = run_guarded(move |progress| {
+        let store = StateStore::open_with_progress(&path, options, progress)?;
+        let meta = store.engine_state_meta()?.unwrap_or_default();
+        Ok((store, meta))
     })?;
-    let Some((mut view, position, records)) = opened else { return Ok(None) };
+    let position = meta.position;
 
     if index(position) < index(bounds.purged) {
-        return Err(DiscardReason::BehindLog { view: position, purged: bounds.purged });
+        return Err(UnusableReason::BehindLog { applied: position, purged: bounds.purged });
     }
 
     // A state store that is ahead of the log normally shows that the log has lost entries. The
@@ -223,27 +226,25 @@ fn open_if_usable(
     let is_past_log = index(position) > index(bounds.last);
     let conflicts_with_log = index(position) == index(bounds.last) && position != bounds.last;
     if (is_past_log || conflicts_with_log) && !from_snapshot {
-        return Err(DiscardReason::AheadOfLog { view: position, log: bounds.last });
+        return Err(UnusableReason::NotInLog { applied: position, log: bounds.last });
     }
 
     // After an unclean shutdown, verify the state store even if it has no applied position, because
     // a damaged one may still hold records.
-    if !view.opened_clean() {
-        if !view.opened_empty() {
+    if !store.opened_clean() {
+        if !store.opened_empty() {
             tracing::info!("the state store was not closed cleanly: checking all its records");
         }
 
-        if records > options.max_records_verified_upfront {
-            view.verify_in_background(dir)?;
-            return Ok(Some(view));
+        if meta.records > options.max_records_verified_upfront {
+            store.verify_in_background(dir)?;
+            return Ok(store);
         }
 
-        let verified_view = run_guarded(move |progress| {
-            view.verify_with_progress(progress)?;
-            Ok(view)
+        store = run_guarded(move |progress| {
+            store.verify_with_progress(progress)?;
+            Ok(store)
         })?;
-        let Some(verified_view) = verified_view else { return Ok(None) };
-        view = verified_view;
     }
 
     StateStore::reset_recovery_attempts(dir)?;
@@ -254,13 +255,14 @@ fn open_if_usable(
             "the state store is empty; replaying the log from its beginning"
         );
     }
-    Ok(Some(view))
+    Ok(store)
 }
 
 /// Fills an empty state store from the newest intact snapshot, or leaves it empty if the log is
-/// complete.
+/// complete. Errors name `dir` as the location of the state store.
 fn rebuild(
-    view: StateStore,
+    store: StateStore,
+    dir: &Path,
     bounds: LogBounds,
     snapshots: &Snapshots,
 ) -> Result<StateStore, RecoveryError> {
@@ -276,17 +278,17 @@ fn rebuild(
             continue;
         }
 
-        match snapshots.install(file, &view) {
+        match snapshots.install(file, &store) {
             Ok(()) => {
                 tracing::warn!(
                     path = %file.path().display(),
                     event = "state_store.rebuilt",
                     "the state store was rebuilt from a snapshot"
                 );
-                return Ok(view);
+                return Ok(store);
             }
             Err(SnapshotError::StateStore(source)) => {
-                return Err(RecoveryError::StateStore { path: file.path().to_owned(), source });
+                return Err(RecoveryError::StateStore { path: dir.to_owned(), source });
             }
             Err(error) => {
                 tracing::error!(
@@ -304,7 +306,7 @@ fn rebuild(
                 event = "state_store.rebuilding_from_log",
                 "the state store is empty; replaying the log from its beginning"
             );
-            Ok(view)
+            Ok(store)
         }
         Some(purged) => {
             Err(RecoveryError::Unrecoverable { purged: purged.index, tried: candidates.len() })

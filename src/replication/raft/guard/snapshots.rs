@@ -340,13 +340,21 @@ pub(crate) fn is_fault(error: &SnapshotError) -> bool {
     true
 }
 
+/// The point from which the growth of the log is measured.
+#[derive(Default, PartialEq, Eq)]
+enum Baseline {
+    /// The log has not been polled since the node started.
+    #[default]
+    Unset,
+    /// The position of the newest snapshot, if there is one.
+    Snapshot(Option<Position>),
+}
+
 /// Tracks the growth of the log since the last snapshot.
 #[derive(Default)]
 struct LogGrowth {
-    /// The position of the snapshot from which log growth is measured. `None` before the first
-    /// poll, `Some(None)` if there is no snapshot.
-    since: Option<Option<Position>>,
-    /// The smallest size of the log since that snapshot, in bytes.
+    since: Baseline,
+    /// The smallest size of the log since the baseline, in bytes.
     smallest: u64,
     /// The size of the log at the previous poll.
     previous_bytes: u64,
@@ -362,9 +370,10 @@ impl LogGrowth {
     /// the node started is unknown, so its whole size at startup counts as growth. Otherwise a node
     /// that restarts frequently would never take a snapshot.
     fn measure_since(&mut self, snapshot: Option<Position>, bytes: u64) -> u64 {
-        if self.since != Some(snapshot) {
-            let smallest = if self.since.is_none() { 0 } else { bytes };
-            *self = Self { since: Some(snapshot), smallest, previous_bytes: 0, latest_bytes: 0 };
+        let since = Baseline::Snapshot(snapshot);
+        if self.since != since {
+            let smallest = if self.since == Baseline::Unset { 0 } else { bytes };
+            *self = Self { since, smallest, previous_bytes: 0, latest_bytes: 0 };
         }
 
         self.smallest = self.smallest.min(bytes);

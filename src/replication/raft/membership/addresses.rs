@@ -75,7 +75,7 @@ impl AddressBook {
             file.written = false;
         }
 
-        (!file.written).then(|| file.addresses.clone())
+        if file.written { None } else { Some(file.addresses.clone()) }
     }
 
     /// Records whether writing the address file succeeded. Returns true for the first of a series

@@ -86,7 +86,7 @@ impl LeaderLink {
         let metrics = self.raft.current_metrics();
         let leader = metrics.current_leader?;
         let leader = metrics.membership_config.get_node(&leader).cloned()?;
-        (!self.peers.is_denied(leader.id)).then_some(leader)
+        if self.peers.is_denied(leader.id) { None } else { Some(leader) }
     }
 
     /// Returns true if the WAL or the state store has too little disk space for commands (I9).

@@ -44,7 +44,7 @@ impl BatchCollector {
         queue.recv_many(&mut batch, MAX_BATCH_COMMANDS).await;
         self.until = Some(Instant::now() + LINGER_DELAY);
 
-        (!batch.is_empty()).then_some(batch)
+        if batch.is_empty() { None } else { Some(batch) }
     }
 }
 

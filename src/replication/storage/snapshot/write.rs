@@ -56,14 +56,19 @@ impl SnapshotWriter {
         self.sum.remove(sum);
         self.records = self.records.saturating_sub(records);
 
-        let mut merged: BTreeMap<_, _> = old_records
-            .into_iter()
-            .map(|(table, (key, value))| ((table, key), Some(value)))
-            .collect();
-        merged.extend(changes.0);
+        let mut merged = BTreeMap::new();
+        for (table, (key, value)) in old_records {
+            merged.insert((table, key), value);
+        }
+        for (table_and_key, change) in changes.0 {
+            match change {
+                Some(value) => merged.insert(table_and_key, value),
+                None => merged.remove(&table_and_key),
+            };
+        }
 
         let mut new_records =
-            merged.into_iter().filter_map(|((table, key), value)| Some(Ok((table, (key, value?)))));
+            merged.into_iter().map(|((table, key), value)| Ok((table, (key, value))));
         while let Some(body) = next_block(&mut new_records)? {
             self.put_block(body)?;
         }
@@ -204,7 +209,7 @@ fn next_batch(frozen: &mut FrozenState) -> Result<Option<Vec<Bytes>>, SnapshotEr
     {
         batch.push(body);
     }
-    Ok((!batch.is_empty()).then_some(batch))
+    if batch.is_empty() { Ok(None) } else { Ok(Some(batch)) }
 }
 
 /// Encodes the next records as the body of a block. Returns `None` after the last record.
@@ -226,7 +231,7 @@ fn next_block(
         }
         format::push_record(&mut body, &record).ok_or(SnapshotError::TooLarge)?;
     }
-    Ok((!body.is_empty()).then(|| body.freeze()))
+    if body.is_empty() { Ok(None) } else { Ok(Some(body.freeze())) }
 }
 
 /// Rejects a snapshot of a state store whose records do not match its state metadata (I4).

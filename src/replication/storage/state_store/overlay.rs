@@ -21,6 +21,16 @@ const RECORD_OVERHEAD: usize = 128;
 /// The changes to one table. A value of `None` is a tombstone.
 pub(super) type Changes = BTreeMap<Bytes, Option<Bytes>>;
 
+/// The result of looking up a record in memory.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Lookup {
+    Found(Bytes),
+    /// The record does not exist, whatever the engine holds.
+    Absent,
+    /// An older overlay or the engine has the answer.
+    Unknown,
+}
+
 /// An overlay: the coalesced changes of a sequence of commits, held in memory until they are
 /// written to the engine.
 #[derive(Debug, Default)]
@@ -51,10 +61,13 @@ impl Overlay {
         }
     }
 
-    /// Returns `None` if the overlay has no change for the record, `Some(None)` if the record is
-    /// deleted, and otherwise its value.
-    pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<Option<Bytes>> {
-        self.tables.get(&table)?.get(key).cloned()
+    /// Looks up a record among the overlay's changes.
+    pub(super) fn get(&self, table: Table, key: &[u8]) -> Lookup {
+        match self.tables.get(&table).and_then(|changes| changes.get(key)) {
+            Some(Some(value)) => Lookup::Found(value.clone()),
+            Some(None) => Lookup::Absent,
+            None => Lookup::Unknown,
+        }
     }
 
     /// Returns the overlay's approximate memory usage in bytes.
@@ -119,12 +132,19 @@ impl Overlays {
         self.frozen.push_back(Arc::new(overlay));
     }
 
-    /// Looks up a record in the overlays, newest first. The result is as for [`Overlay::get`].
-    pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<Option<Bytes>> {
-        self.resident
-            .get(table, key)
-            .or_else(|| self.active.get(table, key))
-            .or_else(|| self.frozen.iter().rev().find_map(|overlay| overlay.get(table, key)))
+    /// Looks up a record in the resident tables, and then in the overlays, newest first.
+    pub(super) fn get(&self, table: Table, key: &[u8]) -> Lookup {
+        let resident = self.resident.get(table, key);
+        if resident != Lookup::Unknown {
+            return resident;
+        }
+
+        let frozen = self.frozen.iter().rev().map(|overlay| &**overlay);
+        std::iter::once(&self.active)
+            .chain(frozen)
+            .map(|overlay| overlay.get(table, key))
+            .find(|lookup| *lookup != Lookup::Unknown)
+            .unwrap_or(Lookup::Unknown)
     }
 
     /// Collects the changes to records whose keys start with `prefix`, beginning at `start` and
@@ -179,7 +199,7 @@ mod tests {
 
         overlay.merge(set(Table::Keys, "a", None));
         assert_eq!(overlay.bytes(), once - "long value".len());
-        assert_eq!(overlay.get(Table::Keys, b"a"), Some(None));
+        assert_eq!(overlay.get(Table::Keys, b"a"), Lookup::Absent);
     }
 
     #[test]
@@ -189,10 +209,10 @@ mod tests {
         overlays.freeze(1);
         overlays.active.merge(set(Table::Keys, "a", Some("2")));
         overlays.freeze(2);
-        assert_eq!(overlays.get(Table::Keys, b"a"), Some(Some("2".into())));
+        assert_eq!(overlays.get(Table::Keys, b"a"), Lookup::Found("2".into()));
 
         overlays.active.merge(set(Table::Keys, "a", None));
-        assert_eq!(overlays.get(Table::Keys, b"a"), Some(None));
+        assert_eq!(overlays.get(Table::Keys, b"a"), Lookup::Absent);
         let CapturedChanges { changes: captured, bound } =
             overlays.capture(Table::Keys, b"", b"", 5);
         assert_eq!((captured.len(), captured["a".as_bytes()].clone(), bound), (1, None, None));

@@ -350,7 +350,7 @@ impl<E: Engine> PartitionedEngine<E> {
             }
 
             let stored = pack::encode(&records).map_err(|_| does_not_fit_error())?;
-            let value = (!stored.is_empty()).then_some(stored);
+            let value = if stored.is_empty() { None } else { Some(stored) };
             self.engine.apply(&[(block_key, value)])?;
         }
 

@@ -13,7 +13,7 @@ use holdfast_state::{Record, StoreError, Table};
 use super::engine::{Engine, successor};
 use super::frozen::unpack;
 use super::inner::{Inner, stored_block};
-use super::overlay::Changes;
+use super::overlay::{Changes, Lookup};
 use super::record::{engine_key, verify_checksum};
 use super::resident::RESIDENT_TABLES;
 use super::{TableRecord, pack};
@@ -40,8 +40,11 @@ impl Inner {
     /// [`holdfast_state::Store::get`].
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.control.lock().check()?;
-        if let Some(value) = self.overlays.read().get(table, key) {
-            return Ok(value);
+        let lookup = self.overlays.read().get(table, key);
+        match lookup {
+            Lookup::Found(value) => return Ok(Some(value)),
+            Lookup::Absent => return Ok(None),
+            Lookup::Unknown => {}
         }
 
         let slot = self.engine.read();

@@ -7,6 +7,8 @@ use std::ops::Bound;
 use bytes::Bytes;
 use holdfast_state::{Record, Table, WriteSet};
 
+use super::overlay::Lookup;
+
 /// The memory-resident tables. They grow only through administrators' actions.
 pub(super) const RESIDENT_TABLES: [Table; 3] = [Table::Grants, Table::Keyring, Table::Controls];
 
@@ -27,9 +29,13 @@ impl ResidentTables {
         }
     }
 
-    /// Like [`holdfast_state::Store::get`], but returns `None` if the table is not resident.
-    pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<Option<Bytes>> {
-        self.0.get(&table).map(|records| records.get(key).cloned())
+    /// Looks up a record. Returns [`Lookup::Unknown`] if the table is not resident.
+    pub(super) fn get(&self, table: Table, key: &[u8]) -> Lookup {
+        let Some(records) = self.0.get(&table) else { return Lookup::Unknown };
+        match records.get(key) {
+            Some(value) => Lookup::Found(value.clone()),
+            None => Lookup::Absent,
+        }
     }
 
     /// Returns the first `limit` records whose keys start with `prefix`, beginning at `start`, or

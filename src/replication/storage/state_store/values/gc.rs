@@ -79,7 +79,7 @@ impl GcPass {
                 .collect();
             self.is_purging = self.has_older_files(last);
             self.victims.extend(self.used.keys().filter(|file| is_older_generation(**file, last)));
-            self.next = (!self.used.is_empty()).then(Bytes::new);
+            self.next = if self.used.is_empty() { None } else { Some(Bytes::new()) };
         }
 
         // This differs from `is_purging` if a new generation has begun during the pass. The scan
