@@ -30,7 +30,9 @@ struct IndexedIdentifier {
 /// number. The host name is used only if both are missing, because different machines often have
 /// the same default name.
 fn identifiers(row: Entry<'_>) -> impl Iterator<Item = NonZeroU64> {
-    let of_text = |text: &str| (!text.is_empty()).then(|| hash_of(&text.to_lowercase()));
+    let of_text = |text: &str| {
+        if text.is_empty() { None } else { Some(hash_of(&text.to_lowercase())) }
+    };
     let hashes = match [row.firmware, of_text(row.serial_number())] {
         [None, None] => [of_text(row.host_name()), None],
         hardware => hardware,
