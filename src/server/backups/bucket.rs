@@ -92,7 +92,9 @@ impl BucketAccess {
         let values =
             [Some(&self.key_id), Some(&*self.secret), self.region.as_ref(), self.endpoint.as_ref()];
         for (name, value) in names.into_iter().zip(values) {
-            if value.is_some_and(|value| !value.chars().all(|letter| letter.is_ascii_graphic())) {
+            let Some(value) = value else { continue };
+
+            if !value.chars().all(|letter| letter.is_ascii_graphic()) {
                 let problem = "contains a space, a line break or another invalid character";
                 return Err(InvalidAccess { name, problem });
             }

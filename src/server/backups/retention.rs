@@ -42,7 +42,7 @@ impl RetentionPolicy {
         backups
             .into_iter()
             .zip(self.compute_keep_flags(&times))
-            .filter_map(|(name, is_kept)| (!is_kept).then_some(name))
+            .filter_map(|(name, is_kept)| if is_kept { None } else { Some(name) })
             .collect()
     }
 

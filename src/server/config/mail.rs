@@ -106,7 +106,8 @@ impl MailConfig {
         }
 
         let templates = reader.settings.table("mail.addresses");
-        let addresses = required("mail.addresses", (!templates.is_empty()).then_some(templates))?;
+        let templates = if templates.is_empty() { None } else { Some(templates) };
+        let addresses = required("mail.addresses", templates)?;
         if let Some(rule) = addresses.values().find(|rule| !rule.contains(NAME_PLACEHOLDER)) {
             let problem =
                 format!("{rule:?} has no {NAME_PLACEHOLDER}: all mail would go to one address");

@@ -103,7 +103,8 @@ impl PortalCertificate {
             let uri = url.parse::<http::Uri>().ok();
             let host = uri.as_ref().and_then(http::Uri::host).unwrap_or(url);
             let name = ServerName::try_from(host.trim_matches(['[', ']']));
-            if !name.is_ok_and(|name| verify_server_name(&leaf, &name).is_ok()) {
+            let is_valid_for_host = name.is_ok_and(|name| verify_server_name(&leaf, &name).is_ok());
+            if !is_valid_for_host {
                 let problem = format!("must begin with a certificate that is valid for {host}");
                 return Err(invalid_setting(CERTIFICATE, problem));
             }

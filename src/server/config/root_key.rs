@@ -64,7 +64,8 @@ fn credential_name(path: &Path) -> Option<&Path> {
 /// Checks the form of the command. The program need not exist, because a server must start and
 /// accept escrows without the root key.
 fn check_command(words: &[String], data_dir: &Path) -> Result<(), ConfigError> {
-    if !words.first().is_some_and(|program| Path::new(program).is_absolute()) {
+    let has_absolute_path = words.first().is_some_and(|program| Path::new(program).is_absolute());
+    if !has_absolute_path {
         return Err(invalid_setting(COMMAND_KEY, "must begin with the absolute path of a program"));
     }
 

@@ -63,22 +63,28 @@ impl LocalFaults {
         let block_label = Blocked::LABELS
             .into_iter()
             .find(|(reason, _)| block_reason == Some(*reason))
-            .map(|(_, label)| label.to_owned());
-        let refusal = self.context.check_local_disclosure(&self.sealing).err();
+            .map(|(_, label)| label);
+        let disclosure_check = self.context.check_local_disclosure(&self.sealing);
 
-        let conditions = [
-            (FaultKind::AuditChainConflict, self.context.chain_conflict().map(str::to_owned)),
-            (FaultKind::SelfTestFailed, counters.self_test_failed().then(String::new)),
-            (FaultKind::InvalidKeys, (counters.invalid_keys() > 0).then(String::new)),
-            (FaultKind::AuditRetentionBlocked, block_label),
-            (FaultKind::CannotDisclose, refusal.map(|error| error.to_string())),
-        ];
+        let mut faults = Vec::new();
+        if let Some(conflict) = self.context.chain_conflict() {
+            faults.push(Fault::new(FaultKind::AuditChainConflict, conflict));
+        }
+        if counters.self_test_failed() {
+            faults.push(Fault::new(FaultKind::SelfTestFailed, ""));
+        }
+        if counters.invalid_keys() > 0 {
+            faults.push(Fault::new(FaultKind::InvalidKeys, ""));
+        }
+        if let Some(label) = block_label {
+            faults.push(Fault::new(FaultKind::AuditRetentionBlocked, label));
+        }
+        if let Err(refusal) = disclosure_check {
+            faults.push(Fault::new(FaultKind::CannotDisclose, refusal));
+        }
 
-        conditions
-            .into_iter()
-            .filter_map(|(kind, detail)| Some(Fault::new(kind, detail?)))
-            .chain(self.frequent_events())
-            .collect()
+        faults.extend(self.frequent_events());
+        faults
     }
 
     fn frequent_events(&self) -> Vec<Fault> {

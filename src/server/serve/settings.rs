@@ -245,7 +245,9 @@ impl<'a> SettingsApplier<'a> {
 
         // Do not report the revision until the test write to the backup location has finished.
         // `settings set` shows the result of that write as soon as the revision is reported.
-        if self.running.backups.lock().as_ref().is_some_and(|backups| !backups.is_tested()) {
+        if let Some(backups) = self.running.backups.lock().as_ref()
+            && !backups.is_tested()
+        {
             return;
         }
         // Do not report the revision while the address for network unlock is first being published.

@@ -77,7 +77,7 @@ impl Api {
         request: ChangeSettings,
     ) -> Result<v1::SetSettingsResponse, ServiceError> {
         let ChangeSettings { id, change, is_dry_run } = request;
-        let sealing = (!is_dry_run).then_some(&*self.sealing);
+        let sealing = if is_dry_run { None } else { Some(&*self.sealing) };
         let (old, edits) = self.context.prepare_settings(&permit, &change, sealing).await?;
         let new = old.clone().with(&edits);
 

@@ -203,9 +203,10 @@ where
 
         // Leave the check to the handler if it checks the deny-list itself. A caller with many open
         // calls is checked here anyway, so that a denied caller cannot flood the handlers.
-        let checks_itself = SELF_CHECKING_PATHS.iter().any(|prefix| path.starts_with(prefix))
-            && !slot.as_ref().is_some_and(CallSlot::exceeds_denied_limit);
-        if !checks_itself && let Some(status) = self.guard.refusal(&identified) {
+        let is_self_checking = SELF_CHECKING_PATHS.iter().any(|prefix| path.starts_with(prefix));
+        let has_many_calls = || slot.as_ref().is_some_and(CallSlot::exceeds_denied_limit);
+        let needs_check = !is_self_checking || has_many_calls();
+        if needs_check && let Some(status) = self.guard.refusal(&identified) {
             return Box::pin(std::future::ready(Ok(status.into_http())));
         }
 
