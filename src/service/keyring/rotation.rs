@@ -204,7 +204,9 @@ pub async fn rotate_after_rollback(
 
     context.read_barrier().await?;
     let state = context.consensus().state_store();
-    if query::seal(state)?.is_some_and(|seal| !matches!(seal.sealed_by, Actor::Node(_))) {
+    if let Some(seal) = query::seal(state)?
+        && !matches!(seal.sealed_by, Actor::Node(_))
+    {
         return Err(ServiceError::Sealed("an administrator has sealed the cluster".to_owned()));
     }
 

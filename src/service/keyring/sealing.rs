@@ -59,7 +59,7 @@ enum SealState {
 
 struct Unsealed {
     decryptor: Arc<dyn KeyDecryptor>,
-    parts: Option<KeyringParts>,
+    origin: DecryptorOrigin,
     /// The root key, kept only if it did not come from the key file.
     root: Option<Arc<RootKey>>,
     /// The cluster's seal count when the keyring was unlocked.
@@ -72,6 +72,15 @@ struct Unsealed {
     /// The newest escrow key epoch, if it exists only in a newer keyring that this node could not
     /// unlock. Keys encrypted to it cannot be decrypted here.
     missing_epoch: Option<Epoch>,
+}
+
+/// Where the decryptor of an unsealed node came from.
+#[derive(PartialEq, Eq)]
+enum DecryptorOrigin {
+    /// The node unlocked this version of the keyring.
+    Keyring(KeyringParts),
+    /// It was passed to [`Sealing::with_decryptor`], and stands for every version of the keyring.
+    Supplied,
 }
 
 /// The cluster's replicated seal state: whether it is sealed, and how many times it has been.
@@ -135,7 +144,7 @@ impl Sealing {
     pub fn with_decryptor(cluster: ClusterId, decryptor: Arc<dyn KeyDecryptor>) -> Self {
         let state = SealState::Unsealed(Unsealed {
             decryptor,
-            parts: None,
+            origin: DecryptorOrigin::Supplied,
             root: None,
             seals: 0,
             unlock_problem: None,
@@ -182,8 +191,10 @@ impl Sealing {
     /// trip, or `None` if the node is sealed.
     pub fn newest_unlocked_epoch(&self) -> Option<Epoch> {
         match &*self.state.read() {
-            SealState::Sealed(_) => None,
-            SealState::Unsealed(unsealed) => Some(unsealed.parts.as_ref()?.epochs.last()?.epoch),
+            SealState::Unsealed(Unsealed { origin: DecryptorOrigin::Keyring(parts), .. }) => {
+                parts.epochs.last().map(|newest| newest.epoch)
+            }
+            SealState::Unsealed(_) | SealState::Sealed(_) => None,
         }
     }
 
@@ -405,9 +416,10 @@ impl Sealing {
 
     fn has_unlocked_parts(&self, parts: &KeyringParts) -> bool {
         match &*self.state.read() {
-            SealState::Unsealed(unsealed) => {
-                unsealed.parts.as_ref().is_none_or(|unlocked_parts| unlocked_parts == parts)
-            }
+            SealState::Unsealed(unsealed) => match &unsealed.origin {
+                DecryptorOrigin::Keyring(unlocked_parts) => unlocked_parts == parts,
+                DecryptorOrigin::Supplied => true,
+            },
             SealState::Sealed(_) => false,
         }
     }
@@ -433,11 +445,11 @@ impl Sealing {
         };
 
         let decryptor = Arc::new(keyring);
-        let parts = Some(parts);
+        let origin = DecryptorOrigin::Keyring(parts);
         let root = root.or(retained_root);
         *state = SealState::Unsealed(Unsealed {
             decryptor,
-            parts,
+            origin,
             root,
             seals,
             unlock_problem: None,
@@ -486,7 +498,9 @@ impl Sealing {
         let SealState::Unsealed(unsealed) = &mut *self.state.write() else { return };
         // If a keyring with another root key was unlocked while the file was read, the result is
         // outdated.
-        if unsealed.parts.as_ref().is_some_and(|parts| parts.root_check != keyring.root_check) {
+        if let DecryptorOrigin::Keyring(parts) = &unsealed.origin
+            && parts.root_check != keyring.root_check
+        {
             return;
         }
 
@@ -517,7 +531,7 @@ impl Sealing {
     fn discard_keys_if_sealed_since(&self, seals: u64) {
         let mut state = self.state.write();
         if let SealState::Unsealed(unsealed) = &*state
-            && unsealed.parts.is_some()
+            && unsealed.origin != DecryptorOrigin::Supplied
             && unsealed.seals != seals
         {
             *state = SealState::Sealed(SealedReason::Operator);
@@ -571,7 +585,9 @@ impl Sealing {
         if let SealState::Unsealed(unsealed) = &mut *state {
             // Another task may have unlocked this keyring since the caller's attempt. Record no
             // problem in that case, because nothing would ever clear it.
-            if keyring.is_some_and(|keyring| unsealed.parts == Some(keyring_parts(keyring))) {
+            if let Some(keyring) = keyring
+                && unsealed.origin == DecryptorOrigin::Keyring(keyring_parts(keyring))
+            {
                 return SealChange::None;
             }
 
