@@ -466,12 +466,19 @@ fn escrowed_history(
     loop {
         // Read one volume more than a page holds. The extra volume is the start of the next page.
         let mut page = volumes_of_device(source, device, from, SCAN_RECORDS + 1)?;
-        from = if only.is_none() { page.get(SCAN_RECORDS).map(|next| next.id) } else { None };
+        let next_page = page.get(SCAN_RECORDS).map(|next| next.id);
         page.truncate(SCAN_RECORDS);
 
-        for volume in page.iter().filter(|volume| only.is_none_or(|id| id == volume.id)) {
-            let last = last.filter(|last| last.volume == volume.id);
-            let mut next = last.map_or(volume.key, |last| last.previous);
+        for volume in &page {
+            if only.is_some_and(|id| id != volume.id) {
+                continue;
+            }
+
+            // The volume that holds `last` resumes after that key. Others begin with their newest.
+            let mut next = match last {
+                Some(last) if last.volume == volume.id => last.previous,
+                Some(_) | None => volume.key,
+            };
             while let Some(key_ref) = next
                 && history.len() < limit
             {
@@ -483,9 +490,11 @@ fn escrowed_history(
             }
         }
 
-        if from.is_none() || history.len() >= limit {
+        // The history of a single volume needs only the first page.
+        if only.is_some() || next_page.is_none() || history.len() >= limit {
             return Ok(history);
         }
+        from = next_page;
     }
 }
 

@@ -19,8 +19,15 @@ use super::{Digest, Record, StateMeta, Store, StoreError, Table, WriteSet};
 struct CachedRecord {
     /// What is known about the record's committed value in the store, before the batch's change.
     stored: Stored,
-    /// The batch's change to the record: `None` if unchanged, `Some(None)` if the batch deleted it.
-    changed: Option<Option<Bytes>>,
+    /// The batch's change to the record: `None` if the batch has only read it.
+    change: Option<Change>,
+}
+
+/// A change that the batch has made to a record.
+#[derive(Debug, Clone)]
+enum Change {
+    Put(Bytes),
+    Remove,
 }
 
 /// What a transaction knows about a record's committed value in the store: the value itself, or
@@ -35,8 +42,9 @@ enum Stored {
 
 impl CachedRecord {
     fn current(&self) -> Option<&Bytes> {
-        match (&self.changed, &self.stored) {
-            (Some(value), _) => value.as_ref(),
+        match (&self.change, &self.stored) {
+            (Some(Change::Put(value)), _) => Some(value),
+            (Some(Change::Remove), _) => None,
             (None, Stored::Read(value)) => value.as_ref(),
             // A record is left unread only when it is removed.
             (None, Stored::Unread(_)) => None,
@@ -73,7 +81,7 @@ impl<'a> Txn<'a> {
         let cells = self
             .cells
             .iter()
-            .filter(|(_, cell)| cell.changed.is_some())
+            .filter(|(_, cell)| cell.change.is_some())
             .map(|(key, cell)| (key.clone(), cell.clone()))
             .collect();
         Self { cells, ..Self::new(self.store) }
@@ -103,7 +111,7 @@ impl<'a> Txn<'a> {
         key: &Bytes,
         value: Bytes,
     ) -> Result<(), StoreError> {
-        self.load_cell(table, key)?.changed = Some(Some(value));
+        self.load_cell(table, key)?.change = Some(Change::Put(value));
         Ok(())
     }
 
@@ -136,22 +144,22 @@ impl<'a> Txn<'a> {
     /// sequential tables the absence follows from the state metadata, and for other tables from an
     /// earlier read.
     pub(super) fn insert(&mut self, table: Table, key: Bytes, value: Bytes) {
-        let changed = Some(Some(value));
+        let change = Some(Change::Put(value));
         self.cells
             .entry((table, key))
-            .and_modify(|cell| cell.changed.clone_from(&changed))
-            .or_insert(CachedRecord { stored: Stored::Read(None), changed });
+            .and_modify(|cell| cell.change.clone_from(&change))
+            .or_insert(CachedRecord { stored: Stored::Read(None), change });
     }
 
     pub(super) fn remove(&mut self, table: Table, key: &Bytes) -> Result<(), StoreError> {
-        self.load_cell(table, key)?.changed = Some(None);
+        self.load_cell(table, key)?.change = Some(Change::Remove);
         Ok(())
     }
 
     /// Removes a record whose digest is known, without reading it.
     pub(super) fn remove_known(&mut self, table: Table, key: Bytes, digest: Digest) {
-        let unread = CachedRecord { stored: Stored::Unread(digest), changed: None };
-        self.cells.entry((table, key)).or_insert(unread).changed = Some(None);
+        let unread = CachedRecord { stored: Stored::Unread(digest), change: None };
+        self.cells.entry((table, key)).or_insert(unread).change = Some(Change::Remove);
     }
 
     fn load_cell(&mut self, table: Table, key: &Bytes) -> Result<&mut CachedRecord, StoreError> {
@@ -160,7 +168,7 @@ impl<'a> Txn<'a> {
             Entry::Occupied(cell) => Ok(cell.into_mut()),
             Entry::Vacant(empty) => {
                 let stored = self.store.get(table, key)?;
-                Ok(empty.insert(CachedRecord { stored: Stored::Read(stored), changed: None }))
+                Ok(empty.insert(CachedRecord { stored: Stored::Read(stored), change: None }))
             }
         }
     }
@@ -170,7 +178,11 @@ impl<'a> Txn<'a> {
     pub(super) fn commit(self, meta: &mut StateMeta) -> Result<(), StoreError> {
         let mut changes = Vec::with_capacity(self.cells.len() + 1);
         for ((table, key), cell) in self.cells {
-            let Some(value) = cell.changed else { continue };
+            let value = match cell.change {
+                Some(Change::Put(value)) => Some(value),
+                Some(Change::Remove) => None,
+                None => continue,
+            };
             let old = match &cell.stored {
                 Stored::Read(old) if *old == value => continue,
 
@@ -222,11 +234,11 @@ impl Source for Txn<'_> {
         limit: usize,
     ) -> Result<Vec<Record>, StoreError> {
         let start = (table, Bytes::copy_from_slice(prefix.max(from)));
-        let own_changes: Vec<(&Bytes, &Option<Bytes>)> = self
+        let own_changes: Vec<(&Bytes, &Change)> = self
             .cells
             .range((Bound::Included(start), Bound::Unbounded))
             .take_while(|((other, key), _)| *other == table && key.starts_with(prefix))
-            .filter_map(|((_, key), cell)| cell.changed.as_ref().map(|value| (key, value)))
+            .filter_map(|((_, key), cell)| cell.change.as_ref().map(|change| (key, change)))
             .collect();
         if own_changes.is_empty() {
             return self.store.scan(table, prefix, from, limit);
@@ -234,14 +246,15 @@ impl Source for Txn<'_> {
 
         // The records that the batch has deleted are dropped from the store's result below. Request
         // one extra record for each of them, so that `limit` records can still be returned.
-        let removed_count = own_changes.iter().filter(|(_, value)| value.is_none()).count();
+        let removed_count =
+            own_changes.iter().filter(|(_, change)| matches!(change, Change::Remove)).count();
         let stored_records =
             self.store.scan(table, prefix, from, limit.saturating_add(removed_count))?;
         let mut records: BTreeMap<Bytes, Bytes> = stored_records.into_iter().collect();
-        for (key, value) in own_changes {
-            match value {
-                Some(value) => records.insert(key.clone(), value.clone()),
-                None => records.remove(key),
+        for (key, change) in own_changes {
+            match change {
+                Change::Put(value) => records.insert(key.clone(), value.clone()),
+                Change::Remove => records.remove(key),
             };
         }
 

@@ -259,11 +259,12 @@ impl Batch<'_> {
         // Keep the presented certificate renewable, in case this response is lost.
         let presented = context.command.certificate.map(|presented| presented.fingerprint);
         let mut earlier = old_enrolment.as_ref().map(earlier_certificates).unwrap_or_default();
-        if let Some(presented) = presented
-            && !old_enrolment.as_ref().is_some_and(|old| old.lists(&presented))
-        {
-            earlier.insert(0, presented);
-            earlier.truncate(limits::MAX_EARLIER_CERTIFICATES);
+        if let Some(presented) = presented {
+            let is_listed = old_enrolment.as_ref().is_some_and(|old| old.lists(&presented));
+            if !is_listed {
+                earlier.insert(0, presented);
+                earlier.truncate(limits::MAX_EARLIER_CERTIFICATES);
+            }
         }
 
         let enrolment = Enrolment {

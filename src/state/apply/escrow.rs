@@ -65,7 +65,9 @@ impl Batch<'_> {
 
         self.check_escrow_epochs(escrow)?;
         let is_own = imported_by.is_none();
-        if newest_of_id.is_some_and(|key| !is_same_volume(&key, escrow)) {
+        if let Some(key) = newest_of_id
+            && !is_same_volume(&key, escrow)
+        {
             return Err(Rejection::ForeignVolume.into());
         }
         check_users(&escrow.users)?;

@@ -231,7 +231,7 @@ fn occurrences<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = Occurre
         let before = text.get(..start)?;
         let after = text.get(start + word.len()..)?;
         let is_longer = continues_name(before.chars().rev()) || continues_name(after.chars());
-        (!is_longer).then_some(Occurrence { before, after })
+        if is_longer { None } else { Some(Occurrence { before, after }) }
     })
 }
 

@@ -189,7 +189,7 @@ pub fn device_unlock(
 
     let refusal = device_unlock_refusal(store, &scope, device)?;
     let is_off = bindings.is_empty() && refusal == Some(Rejection::NetworkUnlockOff);
-    Ok((!is_off).then_some(DeviceUnlock { refusal, bindings }))
+    if is_off { Ok(None) } else { Ok(Some(DeviceUnlock { refusal, bindings })) }
 }
 
 /// A binding that an agent has to keep or to replace.

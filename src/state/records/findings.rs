@@ -225,7 +225,9 @@ impl Volume {
         if self.gone {
             notes.push(VolumeNote::Remembered);
         }
-        if self.shared_key().is_some_and(|record| !record.is_dismissed) {
+        if let Some(finding) = self.shared_key()
+            && !finding.is_dismissed
+        {
             notes.push(VolumeNote::SharedVolumeKey);
         }
 

@@ -104,7 +104,7 @@ impl KeyRecord {
         if let Some(volume) = self.source_volume {
             return volume.created;
         }
-        (!self.is_undated).then_some(self.escrowed_at)
+        if self.is_undated { None } else { Some(self.escrowed_at) }
     }
 
     /// Returns true if this imported key is a newer key of the source volume of `other`.

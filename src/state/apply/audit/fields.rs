@@ -83,8 +83,11 @@ pub(in crate::apply) fn named_grant(grantee: &Grantee, role: Role, name: &Text) 
     let details = match grantee {
         Grantee::Operator(name) => AuditDetails::of(Detail::Grantee, name),
         Grantee::Login(_) | Grantee::Service(_) => AuditDetails::of(Detail::GranteeLogin, grantee),
-        Grantee::Group(group) => AuditDetails::of(Detail::GranteeGroup, group)
-            .with_all(Detail::GranteeGroupName, (!name.is_empty()).then_some(name)),
+        Grantee::Group(group) => {
+            let group_name = if name.is_empty() { None } else { Some(name) };
+            AuditDetails::of(Detail::GranteeGroup, group)
+                .with_all(Detail::GranteeGroupName, group_name)
+        }
     };
     details.with(Detail::Role, role)
 }

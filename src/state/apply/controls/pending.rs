@@ -81,7 +81,7 @@ impl Batch<'_> {
             // the command's audit record.
             command: Command { salt: Salt::default(), ..context.command.clone() },
             proposed_at: self.meta.time,
-            waiting_since: (!needs_approval).then_some(self.meta.time),
+            waiting_since: if needs_approval { None } else { Some(self.meta.time) },
             approver: None,
         };
         self.put_change(&change)?;
@@ -353,10 +353,11 @@ impl Batch<'_> {
         let details = AuditDetails::of(Detail::Change, change.id)
             .with(Detail::Proposer, &change.command.actor)
             .with_all(Detail::Cause, cause);
+
         // Leave out the user that the change names. This record may be written after the last
         // record that an erasure of that user covers, so the name would not be erased.
-        let fields =
-            AuditFields { device: change.command.body.audit_fields().device, ..details.into() };
+        let device = change.command.body.audit_fields().device;
+        let fields = AuditFields { device, ..details.into() };
         self.record(context, action, outcome, fields);
     }
 }

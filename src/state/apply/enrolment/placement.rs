@@ -233,7 +233,9 @@ impl Batch<'_> {
         // A later report does not show that either, because a disk may be disconnected.
         let has_report =
             |record: &Device| record.volumes.iter().any(|volume| volume.compliance.is_some());
-        if self.device(device)?.is_some_and(|record| !has_report(&record)) {
+        if let Some(record) = self.device(device)?
+            && !has_report(&record)
+        {
             self.keep_claims(device, [Claim::lost_reports()].into())?;
         }
 

@@ -89,8 +89,8 @@ fn may_have_newest_key(store: &impl Store, volume: &Volume) -> Result<bool, Stor
 
     // The report omits the key. That proves nothing if agents do not report this kind of key, or if
     // the key was escrowed after the report.
-    let key = key_record(store, newest.protector, newest.version)?;
-    Ok(key.is_some_and(|key| !key.is_reportable() || key.escrowed_at >= *reported_at))
+    let Some(key) = key_record(store, newest.protector, newest.version)? else { return Ok(false) };
+    Ok(!key.is_reportable() || key.escrowed_at >= *reported_at)
 }
 
 /// Returns the best evidence among the key ids that a volume's report lists, and adds the other
@@ -146,6 +146,8 @@ fn is_verified_by_owner(
     // same time, so the owner can replace its key while the other system cannot report. The
     // replacement therefore counts if it is newer than the report. If it is older, the other device
     // saw a key that was already replaced, so its disk is a copy.
-    let successor = key_record(store, verified_ref.protector, verified_ref.version)?;
-    Ok(successor.is_some_and(|key| !key.is_imported() && key.escrowed_at > seen_at))
+    let Some(successor) = key_record(store, verified_ref.protector, verified_ref.version)? else {
+        return Ok(false);
+    };
+    Ok(!successor.is_imported() && successor.escrowed_at > seen_at)
 }

@@ -297,7 +297,8 @@ fn volume_risks(report: &VolumeCompliance) -> Vec<UnlockRisk> {
         // An unencrypted data volume has nothing to unlock. If it stores the key of another volume,
         // that key is reported as exposed.
         EncryptionState::NotEncrypted if !is_system => None,
-        EncryptionState::Encrypted => (!report.protection_on).then_some(UnlockRisk::Suspended),
+        EncryptionState::Encrypted if report.protection_on => None,
+        EncryptionState::Encrypted => Some(UnlockRisk::Suspended),
         _ => Some(UnlockRisk::NotEncrypted),
     };
 

@@ -151,7 +151,9 @@ impl UnlockEnvironment {
         }
 
         let last_address = binding.last_answer().and_then(|answer| answer.address);
-        if last_address.is_some_and(|address| !self.scope.admits(address)) {
+        if let Some(address) = last_address
+            && !self.scope.admits(address)
+        {
             return Ok(Some(StrandingCause::OutsideNetworks));
         }
 

@@ -203,8 +203,12 @@ fn may_rely_on(device: &Device, key: &KeyRecord) -> bool {
 
 /// Returns true if a device has a volume without a key of its own, and cannot report `key` on it.
 fn may_have_only_key(device: &Device, id: VolumeId, key: &KeyRecord) -> bool {
-    let cannot_report = !key.is_reportable() || device.may_have_unlisted_keys(id);
-    cannot_report && device.volume(id).is_some_and(|volume| !volume.gone && !volume.has_own_key())
+    let Some(volume) = device.volume(id) else { return false };
+    if volume.gone || volume.has_own_key() {
+        return false;
+    }
+
+    !key.is_reportable() || device.may_have_unlisted_keys(id)
 }
 
 /// Returns why a scheduled deletion must be cancelled, or `None` if it remains valid.
