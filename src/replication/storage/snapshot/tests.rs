@@ -278,7 +278,7 @@ fn i7_state_store_ahead_of_the_log_reveals_lost_entries() {
     drop(store);
 
     let error = node.open(None, 3).unwrap_err().to_string();
-    assert!(error.contains("ends at index 3") && error.contains("up to 4"), "{error}");
+    assert!(error.contains("ends at index 3") && error.contains("applied at index 4"), "{error}");
 }
 
 #[test]
