@@ -133,7 +133,7 @@ pub use enrolment::{agent_cas, all_tokens, enrolment, needs_ca_migration, token,
 use escrow::foreign_keys::foreign_summaries;
 pub(super) use escrow::foreign_keys::{foreign_copies, owning_key, requested_key};
 pub(super) use escrow::holders::{
-    claimed_keys, direct_holders, held_key_ids, held_keys, key_holders, keys_with_id,
+    SearchLimits, claimed_keys, direct_holders, held_key_ids, held_keys, key_holders, keys_with_id,
 };
 pub(super) use escrow::import_differences::differences_from;
 pub use escrow::import_differences::{

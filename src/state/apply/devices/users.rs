@@ -10,7 +10,7 @@ use crate::apply::audit::fields::{AuditFields, event};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::bounds::{MAX_EXAMINED_LINKS, MAX_OBSERVED_DOMAINS, NETBIOS_NAME_BYTES};
 use crate::query::{
-    claims_from, device_restrictions, groups_without_self_service, heirs, held_keys,
+    SearchLimits, claims_from, device_restrictions, groups_without_self_service, heirs, held_keys,
     imported_key_of, merge_family, observed_domains_from, removed_users_from, restricting_imports,
     setting_from, user_domains_from, users_and_removals,
 };
@@ -72,7 +72,7 @@ impl Batch<'_> {
         let device = self.device(removal.device)?.ok_or(Rejection::UnknownDevice)?;
         let mut ids = BTreeSet::from_iter(self.family_and_heir_ids(device.id)?);
         let family = merge_family(&self.txn, device.id)?;
-        let family_keys = held_keys(&self.txn, &family, limits::MAX_HELD_KEYS)?;
+        let family_keys = held_keys(&self.txn, &family, SearchLimits::COMMAND)?;
         ids.extend(family_keys.keys.iter().map(|key| key.device));
 
         let user = &removal.user;

@@ -10,9 +10,9 @@ use holdfast_core::domain::{
 use crate::query::devices::names::{SimilarRecord, similar_records};
 use crate::query::escrow::holders::claimed_ids;
 use crate::query::{
-    DeviceEvaluation, SCAN_RECORDS, SearchResults, UnlockOverview, all_keys_of, audit_records,
-    audit_span, device_from, device_restrictions, foreign_copies, held_keys, merge_family,
-    newest_key_record, referenced_key, summary_of, unlock_overview,
+    DeviceEvaluation, SCAN_RECORDS, SearchLimits, SearchResults, UnlockOverview, all_keys_of,
+    audit_records, audit_span, device_from, device_restrictions, foreign_copies, held_keys,
+    merge_family, newest_key_record, referenced_key, summary_of, unlock_overview,
 };
 use crate::records::{Device, KeyRecord, KeyRef, Mark};
 use crate::{KeySummary, StateMeta, Store, StoreError, Table};
@@ -111,7 +111,7 @@ pub fn device_evidence(
 
     // Include the keys whose claims have ended, because ending a claim must not remove a disclosure
     // from the evidence.
-    let held = held_keys(store, &merged, usize::MAX)?;
+    let held = held_keys(store, &merged, SearchLimits::NONE)?;
     let ended_claims = held.ended.iter().map(|key| key.at).collect();
     let mut keys = [held.keys, held.ended].concat();
     let mut deleted_keys = BTreeSet::new();

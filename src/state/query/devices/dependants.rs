@@ -6,15 +6,15 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::limits::{MAX_EXAMINED_KEYS, MAX_HELD_KEYS};
+use holdfast_core::domain::limits::MAX_EXAMINED_KEYS;
 use holdfast_core::domain::{DeviceId, FirmwareUuid, GroupName, VolumeId};
 
 use crate::bounds::MAX_EXAMINED_LINKS;
 use crate::query::controls::restrictions::{Restrictions, is_unplaced};
 use crate::query::{
-    Source, device_from, groups_from, groups_without_self_service, held_keys, is_cloned, keys,
-    merge_family, policy_from, read_record, setting_from, users_and_removals, volume_holders,
-    volumes_of_device,
+    SearchLimits, Source, device_from, groups_from, groups_without_self_service, held_keys,
+    is_cloned, keys, merge_family, policy_from, read_record, setting_from, users_and_removals,
+    volume_holders, volumes_of_device,
 };
 use crate::records::{Device, Extent, Inheritance, RemovedUsers};
 use crate::{Rejection, StoreError, Table};
@@ -75,7 +75,7 @@ pub(in crate::query) fn dependant_blocker(
         || restrictions.unplaced
         || !removals.entries.is_empty()
     {
-        let held = held_keys(source, records, MAX_HELD_KEYS)?;
+        let held = held_keys(source, records, SearchLimits::COMMAND)?;
         is_incomplete |= held.is_incomplete;
         for owner in BTreeSet::from_iter(held.keys.iter().map(|key| key.device)) {
             let Some(record) = source.device(owner)? else { continue };

@@ -74,11 +74,7 @@ fn imported_records_by_name(
     source: &impl Source,
     device: &Device,
 ) -> Result<BTreeSet<DeviceId>, StoreError> {
-    // The device record lists only the latest names. Earlier names are taken from the kept claims,
-    // so that a device cannot escape a restriction by renaming itself.
-    let kept_claims = claims_from(source, device.id)?.kept_claims;
-    let mut origins: BTreeSet<_> = device.host_names().filter_map(Claim::import_of_name).collect();
-    origins.extend(kept_claims.into_iter().map(Claim::import_of_claimed_name));
+    let mut origins = name_origins(source, device)?;
 
     let mut records = BTreeSet::new();
     if let Some(firmware) = device.firmware_uuid
@@ -98,6 +94,20 @@ fn imported_records_by_name(
         records.extend(claimants(source, origin, PAGE_SIZE)?);
     }
     Ok(records)
+}
+
+/// Returns the index hashes of the records whose imported keys have a name that a device has or had.
+pub(in crate::query) fn name_origins(
+    source: &impl Source,
+    device: &Device,
+) -> Result<BTreeSet<Claim>, StoreError> {
+    let mut origins: BTreeSet<_> = device.host_names().filter_map(Claim::import_of_name).collect();
+
+    // The device record lists only the latest names. Earlier names are taken from the kept claims,
+    // so that a device cannot end the connection by renaming itself.
+    let kept_claims = claims_from(source, device.id)?.kept_claims;
+    origins.extend(kept_claims.into_iter().map(Claim::import_of_claimed_name));
+    Ok(origins)
 }
 
 /// Returns the records under which keys were imported for one of `volumes`, or with a key id that

@@ -9,7 +9,7 @@ use holdfast_core::domain::limits::{MAX_HELD_KEYS, MAX_RELATED_DEVICES};
 use holdfast_core::domain::{DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Text, VolumeId};
 
 use crate::query::devices::imported_records::{
-    ImportedRecords, imported_records_on, records_matching,
+    ImportedRecords, imported_records_on, name_origins, records_matching,
 };
 use crate::query::escrow::ownership::{claimants, claims_from};
 use crate::query::{
@@ -215,19 +215,20 @@ fn add_volume_holders(
 }
 
 /// Returns the volumes that a key may open. No report can locate an imported key without an id, so
-/// that key may open any built-in disk of the device into which it is merged.
+/// that key may open any built-in disk of the machines under which it is or was stored.
 fn possible_volumes(
     source: &impl Source,
     key: &KeyRecord,
 ) -> Result<BTreeSet<VolumeId>, StoreError> {
     let mut volumes = key.volumes();
+    if key.imported_as().is_none() || key.is_reportable() {
+        return Ok(volumes);
+    }
 
-    let is_merged = key.imported_as().is_some_and(|origin| origin != key.device);
-    if is_merged
-        && !key.is_reportable()
-        && let Some(device) = source.device(key.device)?
-    {
-        volumes.extend(device.built_in_volume_ids());
+    for record in key.records() {
+        for member in merge_family(source, record)? {
+            volumes.extend(member.built_in_volume_ids());
+        }
     }
     Ok(volumes)
 }
@@ -333,16 +334,34 @@ pub(crate) struct HeldKeys {
     pub(crate) is_incomplete: bool,
 }
 
-/// Returns the keys of other records that one of `records` holds. The indexes provide about `limit`
+/// The limits at which [`held_keys`] stops.
+#[derive(Clone, Copy)]
+pub(crate) struct SearchLimits {
+    /// The maximum number of keys, and of examined records.
+    pub(crate) keys: usize,
+    /// The number of a volume's holders that are read.
+    pub(crate) volume_holders: usize,
+}
+
+impl SearchLimits {
+    /// For commands, which must not occupy the state machine. A volume's holders include the device
+    /// itself, and one more shows that the limit is exceeded.
+    pub(crate) const COMMAND: Self =
+        Self { keys: MAX_HELD_KEYS, volume_holders: MAX_RELATED_DEVICES + 2 };
+    /// For evidence, in which nobody may hide a key behind many other records.
+    pub(crate) const NONE: Self = Self { keys: usize::MAX, volume_holders: usize::MAX };
+}
+
+/// Returns the keys of other records that one of `records` holds. The indexes provide the
 /// candidates, and each candidate is then verified with [`key_holders`].
 pub(crate) fn held_keys(
     source: &impl Source,
     records: &[Device],
-    limit: usize,
+    limits: SearchLimits,
 ) -> Result<HeldKeys, StoreError> {
     let source = &DeviceCache::new(source);
     let ids: BTreeSet<_> = records.iter().map(|record| record.id).collect();
-    let mut candidates = Candidates::new(source, &ids, limit);
+    let mut candidates = Candidates::new(source, &ids, limits);
     for record in records {
         candidates.add_held_by(record)?;
     }
@@ -370,7 +389,7 @@ pub(crate) fn held_key_ids(
     device: DeviceId,
 ) -> Result<Vec<ProtectorId>, StoreError> {
     let records = merge_family(source, device)?;
-    let held = held_keys(source, &records, MAX_HELD_KEYS)?;
+    let held = held_keys(source, &records, SearchLimits::COMMAND)?;
 
     let mut reported: BTreeSet<_> = records.iter().flat_map(Device::listed_key_ids).collect();
     for ended in &held.ended {
@@ -398,7 +417,7 @@ pub(crate) fn claimed_keys(
     let source = &DeviceCache::new(source);
     let Some(owner) = owner else {
         let record = device_from(source, claimant)?;
-        return Ok(held_keys(source, record.as_slice(), MAX_HELD_KEYS)?.keys);
+        return Ok(held_keys(source, record.as_slice(), SearchLimits::COMMAND)?.keys);
     };
 
     // The search starts at the owner, so that the claimant cannot hide a claim among many others.
@@ -444,20 +463,25 @@ struct Candidates<'a, S> {
     keys: BTreeMap<KeyRef, KeyRecord>,
     /// The records whose keys have been added.
     examined: BTreeSet<DeviceId>,
-    /// The maximum number of keys, and of examined records.
-    limit: usize,
-    /// Whether a record has more heirs than were examined.
+    limits: SearchLimits,
+    /// Whether a record has more heirs, or a volume more holders, than were examined.
     is_incomplete: bool,
 }
 
 impl<'a, S: Source> Candidates<'a, S> {
-    fn new(source: &'a S, records: &'a BTreeSet<DeviceId>, limit: usize) -> Self {
-        let keys = BTreeMap::new();
-        Self { source, records, keys, examined: BTreeSet::new(), limit, is_incomplete: false }
+    fn new(source: &'a S, records: &'a BTreeSet<DeviceId>, limits: SearchLimits) -> Self {
+        Self {
+            source,
+            records,
+            keys: BTreeMap::new(),
+            examined: BTreeSet::new(),
+            limits,
+            is_incomplete: false,
+        }
     }
 
     fn is_full(&self) -> bool {
-        self.keys.len() >= self.limit || self.examined.len() > self.limit
+        self.keys.len() >= self.limits.keys || self.examined.len() > self.limits.keys
     }
 
     /// Adds the keys that may have `record` among their [`direct_holders`].
@@ -471,36 +495,31 @@ impl<'a, S: Source> Candidates<'a, S> {
 
     /// Adds the keys whose ids a record stores or has reported.
     fn add_claimed_by(&mut self, record: &Device) -> Result<(), StoreError> {
-        let mut ids = claimed_ids(self.source, Table::Keys, record, self.limit)?;
-        let stored = all_keys_of(self.source, record, self.limit)?;
+        let mut ids = claimed_ids(self.source, Table::Keys, record, self.limits.keys)?;
+        let stored = all_keys_of(self.source, record, self.limits.keys)?;
         ids.extend(stored.iter().map(|key| key.at.protector));
         ids.into_iter().try_for_each(|id| self.add_copies_of(id))
     }
 
     /// Adds the keys that have or had a name, a volume or the firmware UUID of a record.
     fn add_unreported_by(&mut self, record: &Device) -> Result<(), StoreError> {
-        let mut owners = devices_with_firmware_of(self.source, record.id, MAX_RELATED_DEVICES)?;
-        owners.extend(record.firmware().map(|uuid| DeviceId::new(uuid.uuid())));
-
-        let mut origins: Vec<_> = owners.iter().copied().map(Claim::import_of_device).collect();
-        for name in record.host_names() {
-            owners.extend(devices_with_name(self.source, name, self.limit)?);
-            origins.extend(Claim::import_of_name(name));
-        }
-
-        let volumes = volumes_of_device(self.source, record, None, self.limit)?;
+        let volumes = volumes_of_device(self.source, record, None, self.limits.keys)?;
         let volumes: BTreeSet<_> = volumes.iter().map(|volume| volume.id).collect();
-        for volume in &volumes {
-            let holders = volume_holders(self.source, volume.as_bytes(), MAX_RELATED_DEVICES)?;
-            owners.extend(holders.into_iter().map(|(_, holder)| holder));
-            origins.push(Claim::import_of_volume(*volume));
-        }
+        let mut owners = self.records_sharing_hardware(record, &volumes)?;
 
+        // Add the records that now have a key of one of these names, volumes or records.
+        let mut origins = name_origins(self.source, record)?;
+        origins.extend(volumes.iter().copied().map(Claim::import_of_volume));
+        origins.extend(owners.iter().copied().map(Claim::import_of_device));
         for origin in origins {
-            owners.extend(claimants(self.source, origin, self.limit)?);
+            owners.extend(claimants(self.source, origin, self.limits.keys)?);
         }
 
-        for owner in BTreeSet::from_iter(owners) {
+        for name in record.host_names() {
+            owners.extend(devices_with_name(self.source, name, self.limits.keys)?);
+        }
+
+        for owner in owners {
             // Examine the owner's merged records too, because a merge moves imported keys to
             // another record.
             for merged in merge_family(self.source, owner)? {
@@ -510,11 +529,40 @@ impl<'a, S: Source> Candidates<'a, S> {
         Ok(())
     }
 
+    /// Returns the records that have the firmware UUID of `record` or one of `volumes`, and the
+    /// records that are merged with them.
+    fn records_sharing_hardware(
+        &mut self,
+        record: &Device,
+        volumes: &BTreeSet<VolumeId>,
+    ) -> Result<BTreeSet<DeviceId>, StoreError> {
+        let mut records = BTreeSet::from([record.id]);
+        records.extend(record.firmware().map(|uuid| DeviceId::new(uuid.uuid())));
+
+        // The index of volumes also lists the firmware UUIDs.
+        let firmware = record.firmware().map(FirmwareUuid::as_volume);
+        for volume in volumes.iter().copied().chain(firmware) {
+            if is_cloned(self.source, volume)? {
+                continue;
+            }
+
+            let holders =
+                volume_holders(self.source, volume.as_bytes(), self.limits.volume_holders)?;
+            self.is_incomplete |= holders.len() == self.limits.volume_holders;
+            records.extend(holders.into_iter().map(|(_, holder)| holder));
+        }
+
+        for id in records.clone() {
+            records.extend(merge_family(self.source, id)?.iter().map(|member| member.id));
+        }
+        Ok(records)
+    }
+
     /// Adds the keys that `record` may hold as an imported record: the keys of the machines that
     /// its imports match, and of the heirs of these machines. Call [`Self::add_held_by`] first,
     /// because the imports that were moved away from `record` must already be candidates.
     fn add_held_through_imports(&mut self, record: &Device) -> Result<(), StoreError> {
-        let mut imports = all_keys_of(self.source, record, self.limit)?;
+        let mut imports = all_keys_of(self.source, record, self.limits.keys)?;
         imports.extend(self.keys.values().cloned());
         imports.retain(|key| {
             key.at.version == KeyVersion::IMPORTED && key.records().contains(&record.id)
@@ -523,7 +571,7 @@ impl<'a, S: Source> Candidates<'a, S> {
             return Ok(());
         }
 
-        let mut seen = records_matching(self.source, record, &imports, self.limit)?;
+        let mut seen = records_matching(self.source, record, &imports, self.limits.keys)?;
         let mut queue = VecDeque::from_iter(seen.iter().copied());
         while !self.is_full()
             && let Some(id) = queue.pop_front()
@@ -533,7 +581,7 @@ impl<'a, S: Source> Candidates<'a, S> {
                 self.add_held_by(member)?;
             }
 
-            let successors = heirs(self.source, &family, &Extent::ALL, self.limit)?;
+            let successors = heirs(self.source, &family, &Extent::ALL, self.limits.keys)?;
             self.is_incomplete |= successors.is_incomplete;
             queue.extend(successors.devices.into_iter().filter(|heir| seen.insert(*heir)));
         }
@@ -550,7 +598,7 @@ impl<'a, S: Source> Candidates<'a, S> {
     ) -> Result<(), StoreError> {
         let has_lost_reports = has_lost_all_reports(self.source, holder.id)?;
 
-        for key in all_keys_of(self.source, owner, self.limit)? {
+        for key in all_keys_of(self.source, owner, self.limits.keys)? {
             let is_on_volume =
                 volumes.contains(&key.volume) && may_have_key(holder, key.volume, &key);
             if key.is_imported() || has_lost_reports || is_on_volume {
@@ -563,7 +611,7 @@ impl<'a, S: Source> Candidates<'a, S> {
     /// Adds all stored copies of the key with this id.
     fn add_copies_of(&mut self, id: ProtectorId) -> Result<(), StoreError> {
         if !self.is_full() {
-            let mut copies = copies_of(self.source, id, self.limit)?;
+            let mut copies = copies_of(self.source, id, self.limits.keys)?;
             copies.retain(|copy| !self.records.contains(&copy.device));
             self.keys.extend(copies.into_iter().map(|copy| (copy.at, copy)));
         }

@@ -3,11 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::FirmwareUuid;
 use holdfast_core::testing::property_config;
 use proptest::prelude::*;
 
-use super::holders::{data_disk, import, key_named};
+use super::holders::{correct, data_disk, evidence, import, key_named, lose, registration};
 use super::*;
+use crate::query::SearchLimits;
 
 const DEVICES: std::ops::Range<u8> = 1..4;
 /// These differ from the devices' numbers, because the id of a device is also its firmware UUID.
@@ -17,9 +19,29 @@ const IMPORTED_NAMES: [&str; 2] = ["old", "pc-1"];
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
-    Escrow { by_operator: bool },
-    Import { has_volume: bool, name: &'static str },
-    Report { is_complete: bool, listed_key: Option<u8>, is_removable: bool },
+    Escrow {
+        by_operator: bool,
+    },
+    Import {
+        has_id: bool,
+        has_volume: bool,
+        name: &'static str,
+    },
+    /// Moves the newest imported key to another computer.
+    Correct {
+        name: &'static str,
+    },
+    /// Merges an imported record into the device.
+    Merge {
+        name: &'static str,
+    },
+    /// Reports more new names than the device's record lists.
+    Rename,
+    Report {
+        is_complete: bool,
+        listed_key: Option<u8>,
+        is_removable: bool,
+    },
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -31,10 +53,14 @@ struct Event {
 }
 
 fn event() -> impl Strategy<Value = Event> {
+    let imported_name = || prop::sample::select(IMPORTED_NAMES.to_vec());
     let step = prop_oneof![
         any::<bool>().prop_map(|by_operator| Step::Escrow { by_operator }),
-        (any::<bool>(), prop::sample::select(IMPORTED_NAMES.to_vec()))
-            .prop_map(|(has_volume, name)| Step::Import { has_volume, name }),
+        (any::<bool>(), any::<bool>(), imported_name())
+            .prop_map(|(has_id, has_volume, name)| Step::Import { has_id, has_volume, name }),
+        imported_name().prop_map(|name| Step::Correct { name }),
+        imported_name().prop_map(|name| Step::Merge { name }),
+        Just(Step::Rename),
         (any::<bool>(), prop::option::of(1_u8..12), any::<bool>()).prop_map(
             |(is_complete, listed_key, is_removable)| Step::Report {
                 is_complete,
@@ -57,8 +83,9 @@ fn event() -> impl Strategy<Value = Event> {
     })
 }
 
-/// Applies an event. A key that it stores gets the id `key_id`.
-fn apply(rig: &mut Rig, event: Event, key_id: u8) {
+/// Applies an event. A key that it stores gets the id `key_id`, or an id that is derived from it.
+/// `imports` collects the imported keys.
+fn apply(rig: &mut Rig, event: Event, key_id: u8, imports: &mut Vec<ImportedKey>) {
     let protector_kind = event.kind;
     match event.step {
         Step::Escrow { by_operator } => {
@@ -71,10 +98,29 @@ fn apply(rig: &mut Rig, event: Event, key_id: u8) {
             // A refused escrow stores nothing, which the property covers too.
             rig.run(author, CommandBody::Escrow(Escrow { protector_kind, ..escrow }));
         }
-        Step::Import { has_volume, name } => {
+        Step::Import { has_id, has_volume, name } => {
             let source_volume = has_volume.then(|| volume(event.volume));
-            import(rig, ImportedKey { protector_kind, source_volume, ..key_named(name, key_id) });
+            let mut key = ImportedKey { protector_kind, source_volume, ..key_named(name, key_id) };
+            if !has_id {
+                key.protector = derived_id(key_id);
+            }
+
+            import(rig, key.clone());
+            imports.push(key);
         }
+        Step::Correct { name: host } => {
+            let Some(key) = imports.last() else { return };
+            let device = DeviceId::of_name(host);
+            correct(rig, &ImportedKey { device, host_name: name(host), ..key.clone() });
+        }
+        Step::Merge { name } => {
+            let old = DeviceId::of_name(name);
+            let new = device(event.device);
+
+            // The merge is refused if the record does not exist or is already merged.
+            rig.run(operator(ROOT), CommandBody::MergeDevice { old, new, automatic: false });
+        }
+        Step::Rename => rename_often(rig, event.device),
         Step::Report { is_complete, listed_key, is_removable } => {
             let mut disk = data_disk(event.volume, listed_key.as_slice());
             disk.recovery_keys_complete = is_complete;
@@ -86,6 +132,20 @@ fn apply(rig: &mut Rig, event: Event, key_id: u8) {
     }
 }
 
+/// Returns an id like those that an import gives to keys without one.
+fn derived_id(key_number: u8) -> ProtectorId {
+    ProtectorId::new(DeviceId::of_name(&format!("no id/{key_number}")).uuid())
+}
+
+/// Lets a device report so many new names that its record no longer lists the present one.
+fn rename_often(rig: &mut Rig, device_number: u8) {
+    for number in 0..10 {
+        let host_name = name(&format!("renamed-{device_number}-{number}"));
+        let report = ReportCompliance { host_name, ..report_of(device_number, Vec::new()) };
+        rig.accept(agent(device_number), CommandBody::ReportCompliance(report));
+    }
+}
+
 /// Applies the events, and compares each device's held keys with each key's holders.
 fn assert_searches_agree(events: Vec<Event>) {
     let mut rig = Rig::ready();
@@ -94,9 +154,10 @@ fn assert_searches_agree(events: Vec<Event>) {
     }
 
     let mut stored = Vec::new();
+    let mut imports = Vec::new();
     for (key_id, event) in (1..).zip(events) {
-        apply(&mut rig, event, key_id);
-        stored.push(protector(key_id));
+        apply(&mut rig, event, key_id, &mut imports);
+        stored.extend([protector(key_id), derived_id(key_id)]);
     }
 
     let store = rig.store();
@@ -105,17 +166,18 @@ fn assert_searches_agree(events: Vec<Event>) {
 
     let imported = IMPORTED_NAMES.map(DeviceId::of_name);
     for id in DEVICES.map(device).chain(imported) {
-        let Some(record) = query::device(store, id).unwrap() else { continue };
+        let records = query::merge_family(store, id).unwrap();
+        let ids: BTreeSet<_> = records.iter().map(|record| record.id).collect();
 
         let mut expected = BTreeSet::new();
-        for key in stored.iter().filter(|key| key.device != id) {
+        for key in stored.iter().filter(|key| !ids.contains(&key.device)) {
             let holders = query::key_holders(store, key, limits::MAX_RELATED_DEVICES).unwrap();
-            if holders.devices.contains(&id) {
+            if !holders.devices.is_disjoint(&ids) {
                 expected.insert(key.at);
             }
         }
 
-        let held = query::held_keys(store, &[record], limits::MAX_HELD_KEYS);
+        let held = query::held_keys(store, &records, SearchLimits::COMMAND);
         let held: BTreeSet<_> = held.unwrap().keys.iter().map(|key| key.at).collect();
         assert_eq!(held, expected, "device {id}");
     }
@@ -127,10 +189,61 @@ fn key_that_an_operator_escrowed_is_still_found_by_name_after_a_rotation() {
     let event = |step, volume| Event { step, device: 1, volume, kind };
 
     assert_searches_agree(vec![
-        event(Step::Import { has_volume: true, name: "pc-1" }, 22),
+        event(Step::Import { has_id: true, has_volume: true, name: "pc-1" }, 22),
         event(Step::Escrow { by_operator: true }, 21),
         event(Step::Escrow { by_operator: false }, 21),
     ]);
+}
+
+#[test]
+fn device_cannot_remove_a_disclosure_from_its_evidence_by_renaming_itself() {
+    let mut rig = Rig::ready();
+    import(&mut rig, key_named("pc-1", 9));
+    report(&mut rig, 1, Vec::new());
+    assert!(!needs_approval(&mut rig, 9));
+
+    rename_often(&mut rig, 1);
+    assert_eq!(evidence(&rig, device(1)).disclosures.len(), 1);
+}
+
+#[test]
+fn many_records_with_a_volume_do_not_remove_a_disclosure_from_the_evidence() {
+    let mut rig = Rig::ready();
+    rig.escrow(escrow_of(200, 21, 1, 0, 1));
+    let disk = VolumeCompliance { recovery_keys_complete: false, ..data_disk(21, &[]) };
+    report(&mut rig, 201, vec![disk]);
+    rig.disclose(1, 0);
+
+    // These ids sort before that of the key's device.
+    for number in 100..170 {
+        let registration = Registration {
+            firmware_uuid: Some(FirmwareUuid::new(volume(21).uuid())),
+            ..registration(number)
+        };
+        rig.enact(CommandBody::RegisterDevice(registration));
+    }
+    assert_eq!(evidence(&rig, device(201)).disclosures.len(), 1);
+
+    let bounded = query::held_keys(rig.store(), &[record(&rig, 201)], SearchLimits::COMMAND);
+    assert!(bounded.unwrap().is_incomplete);
+}
+
+#[test]
+fn corrected_key_without_an_id_still_follows_the_disks_of_its_former_machine() {
+    let mut rig = Rig::ready();
+    let key = ImportedKey { protector: derived_id(9), ..key_named("old", 9) };
+    import(&mut rig, key.clone());
+    report(&mut rig, 1, vec![data_disk(21, &[])]);
+    rig.enact(CommandBody::MergeDevice { old: key.device, new: device(1), automatic: false });
+    report(&mut rig, 2, vec![data_disk(21, &[])]);
+
+    let elsewhere = DeviceId::of_name("else");
+    correct(&mut rig, &ImportedKey { device: elsewhere, host_name: name("else"), ..key.clone() });
+    rig.enact(lose(device(2)));
+
+    let stored = query::key_record(rig.store(), key.protector, KeyVersion::NONE).unwrap().unwrap();
+    assert!(query::restrictions(rig.store(), &stored).unwrap().lost.is_some());
+    assert!(query::held_key_ids(rig.store(), device(2)).unwrap().contains(&key.protector));
 }
 
 proptest! {

@@ -174,7 +174,10 @@ fn registered_claims_do_not_count_towards_the_limit() {
 #[test]
 fn search_for_held_keys_reports_that_it_has_reached_its_limit() {
     let rig = reinstalled();
-    let search = |limit| query::held_keys(rig.store(), &[record(&rig, 2)], limit).unwrap();
+    let search = |keys| {
+        let limits = query::SearchLimits { keys, ..query::SearchLimits::COMMAND };
+        query::held_keys(rig.store(), &[record(&rig, 2)], limits).unwrap()
+    };
 
     assert!(search(1).is_incomplete);
     assert!(!search(limits::MAX_HELD_KEYS).is_incomplete);
