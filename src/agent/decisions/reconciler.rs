@@ -332,6 +332,7 @@ where
         loop {
             deliveries += 1;
             let delivery = self.deliver().await;
+            let has_failed = delivery.is_err() || self.are_servers_unavailable();
 
             let mut progress = false;
             let mut reports = Vec::with_capacity(paths.len());
@@ -341,7 +342,7 @@ where
                     // A response of the servers could not be saved, so the volume records are out
                     // of date and no step may be planned from them.
                     Err(error) => self.report_failure(path, error).await,
-                    Ok(_) => match self.reconcile_volume(path).await {
+                    Ok(()) => match self.reconcile_volume(path).await {
                         Ok(report) => report,
                         Err(bug @ ReconcileError::Bug(_)) => return Err(bug),
                         Err(error) => self.report_failure(path, &error).await,
@@ -352,8 +353,7 @@ where
             }
 
             // A key that was just spooled is sent immediately if the servers are reachable.
-            let Ok(are_servers_unavailable) = delivery else { return Ok(reports) };
-            if !progress || are_servers_unavailable || deliveries == MAX_DELIVERIES {
+            if !progress || has_failed || deliveries == MAX_DELIVERIES {
                 return Ok(reports);
             }
         }
@@ -373,9 +373,8 @@ where
         self.encryptions.next_finished().await;
     }
 
-    /// Delivers the spool's pending keys and report, and records the outcomes. Returns true if no
-    /// server currently accepts anything.
-    async fn deliver(&mut self) -> Result<bool, ReconcileError> {
+    /// Delivers the spool's pending keys and report, and records the outcomes.
+    async fn deliver(&mut self) -> Result<(), ReconcileError> {
         loop {
             let round = deliver(&mut self.parts.spool, &self.parts.servers).await;
             let spooled_before = self.parts.spool.waiting().count();
@@ -401,12 +400,15 @@ where
             // delivers. The loop ends, because no other event spools a key and the spool holds only
             // one report.
             if self.parts.spool.waiting().count() == spooled_before {
-                break;
+                return Ok(());
             }
         }
+    }
 
-        let Some(delivery_error) = &self.delivery_error else { return Ok(false) };
-        Ok(!delivery_error.partial)
+    /// Returns true if no server has accepted anything in the last delivery.
+    fn are_servers_unavailable(&self) -> bool {
+        let Some(delivery_error) = &self.delivery_error else { return false };
+        !delivery_error.partial
     }
 
     fn handle_event(&mut self, event: &UploadEvent) -> Result<(), ReconcileError> {
@@ -415,7 +417,7 @@ where
             UploadEvent::Escrowed { receipt, .. } => {
                 let fields = &receipt.fields;
                 let key = KeyName { id: fields.protector, version: fields.version };
-                let was_resent = self.record_resent(fields.volume, key)?;
+                let was_resent = self.record_if_resent(fields.volume, key)?;
                 if was_resent {
                     return Ok(());
                 }
@@ -563,7 +565,11 @@ where
     }
 
     /// Repairs header state that would block every later key. Returns true if a repair was needed.
-    async fn repair(&self, volume: &Volume, id: VolumeId) -> Result<bool, ReconcileError> {
+    async fn repair_if_needed(
+        &self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<bool, ReconcileError> {
         // cryptsetup failed or was killed while a key was being added.
         if observed::has_incomplete_key(volume) {
             self.recover_volume(&volume.path).await?;
@@ -619,7 +625,7 @@ where
             }
 
             if steps_taken == 0 {
-                match self.repair(&volume, id).await {
+                match self.repair_if_needed(&volume, id).await {
                     Ok(false) => {}
                     Ok(true) => continue,
                     Err(error) => return Ok(self.report(&volume, id, WaitReason::after(&error))),

@@ -65,7 +65,7 @@ where
 
     /// Records the receipt of a key if it was sent again, and returns true in that case. The key
     /// keeps its age and any pending rotation.
-    pub(super) fn record_resent(
+    pub(super) fn record_if_resent(
         &mut self,
         volume: VolumeId,
         key: KeyName,

@@ -1,15 +1,9 @@
 //! Boot configuration: which volumes are mounted at boot (`/etc/fstab`), and whether Secure Boot is
 //! enabled.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-/// The tags of fstab(5), with the directories under `/dev/disk` that resolve them.
-const TAGS: [(&str, &str); 4] = [
-    ("UUID=", "by-uuid"),
-    ("LABEL=", "by-label"),
-    ("PARTUUID=", "by-partuuid"),
-    ("PARTLABEL=", "by-partlabel"),
-];
+use crate::providers::luks2::device_names::{UDEV_LINKS, device_path};
 
 /// Returns the `/etc/fstab` line that mounts the volume at boot; `None` if there is none.
 ///
@@ -17,7 +11,7 @@ const TAGS: [(&str, &str); 4] = [
 /// boot stops in the emergency shell.
 pub(crate) fn boot_mount_entry(volume: &Path) -> Option<String> {
     let table = std::fs::read_to_string("/etc/fstab").ok()?;
-    find_fstab_line(&table, Path::new("/dev/disk"), volume)
+    find_fstab_line(&table, Path::new(UDEV_LINKS), volume)
 }
 
 /// Returns true if Secure Boot is enabled. Without it, PCR 7 is the same whatever is booted, and
@@ -38,16 +32,7 @@ fn find_fstab_line(table: &str, links: &Path, volume: &Path) -> Option<String> {
 /// Returns true if the source of an fstab line resolves to `volume`.
 fn mounts_volume(line: &str, links: &Path, volume: &Path) -> bool {
     let source = line.split_whitespace().next().unwrap_or_default();
-    resolve_fstab_source(source, links).canonicalize().is_ok_and(|device| device == volume)
-}
-
-fn resolve_fstab_source(source: &str, links: &Path) -> PathBuf {
-    for (tag, directory) in TAGS {
-        if let Some(value) = source.strip_prefix(tag) {
-            return links.join(directory).join(value.trim_matches('"'));
-        }
-    }
-    PathBuf::from(source)
+    device_path(source, links).canonicalize().is_ok_and(|device| device == volume)
 }
 
 #[cfg(test)]

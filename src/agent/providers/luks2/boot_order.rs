@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use holdfast_core::domain::{VolumeId, VolumeKind};
 
 use super::crypttab::{self, Entry};
+use super::device_names::unescape;
 use crate::volume::Volume;
 
 /// The directory beneath which Ubuntu mounts the volume that holds the key of its ZFS pool.
@@ -31,7 +32,7 @@ impl BootMount {
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split_whitespace();
         let source = fields.next().filter(|source| !source.starts_with('#'))?.to_owned();
-        let point = fields.next()?.replace("\\040", " ").into();
+        let point = unescape(fields.next()?.as_bytes());
         let options = fields.nth(1).unwrap_or_default();
 
         let is_deferred =

@@ -8,17 +8,12 @@ use holdfast_core::crypto::Secret;
 use holdfast_core::domain::{VolumeId, VolumeKind};
 use holdfast_core::fs::private::read_secret;
 
+use super::device_names::{UDEV_LINKS, device_path};
 use crate::platform::timeouts::access;
 use crate::volume::{MAX_UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret, Volume, VolumeState};
 
 /// The directories in which systemd looks for `NAME.key` if an entry names no key file.
 const KEY_DIRS: [&str; 2] = ["/etc/cryptsetup-keys.d", "/run/cryptsetup-keys.d"];
-/// The tags of a source other than `UUID=`, with the directories that resolve them.
-const TAGS: [(&str, &str); 3] = [
-    ("LABEL=", "/dev/disk/by-label"),
-    ("PARTUUID=", "/dev/disk/by-partuuid"),
-    ("PARTLABEL=", "/dev/disk/by-partlabel"),
-];
 /// The mount points that make a volume part of the system, whether or not crypttab lists it.
 pub(super) const SYSTEM_MOUNT_POINTS: [&str; 8] =
     ["/", "/boot", "/home", "/opt", "/srv", "/usr", "/var", super::disks::SWAP];
@@ -50,17 +45,8 @@ impl Entry {
             return id.is_some() && uuid.to_lowercase().parse().ok() == id;
         }
 
-        access(&self.source_path(), Path::canonicalize).is_ok_and(|source| source == path)
-    }
-
-    /// Returns the path of the source, which is a symbolic link if the source is one of [`TAGS`].
-    fn source_path(&self) -> PathBuf {
-        for (tag, dir) in TAGS {
-            if let Some(value) = self.source.strip_prefix(tag) {
-                return Path::new(dir).join(value);
-            }
-        }
-        PathBuf::from(&self.source)
+        let source = device_path(&self.source, Path::new(UDEV_LINKS));
+        access(&source, Path::canonicalize).is_ok_and(|source| source == path)
     }
 
     /// Returns an option's value, which is empty for a flag; `None` if the option is absent.

@@ -1,11 +1,11 @@
 //! The mount table and the swap areas, and where each type of file system keeps its files.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
-use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
+
+use crate::providers::luks2::device_names::unescape;
 
 /// File systems that store their files, unencrypted, on the block device that they are mounted
 /// from.
@@ -253,32 +253,4 @@ pub(super) fn read_swap_areas(proc: &Path) -> io::Result<Vec<SwapArea>> {
     };
 
     Ok(table.split(|byte| *byte == b'\n').skip(1).filter_map(SwapArea::parse).collect())
-}
-
-/// Decodes a path in which the kernel has escaped spaces and similar characters as three octal
-/// digits.
-fn unescape(text: &[u8]) -> PathBuf {
-    let mut path = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((first, behind)) = rest.split_first() {
-        if *first == b'\\'
-            && let Some(byte) = leading_octal_byte(behind)
-        {
-            path.push(byte);
-
-            // The slice is never too short, because three octal digits were just parsed.
-            rest = behind.get(3..).unwrap_or_default();
-        } else {
-            path.push(*first);
-            rest = behind;
-        }
-    }
-
-    PathBuf::from(OsString::from_vec(path))
-}
-
-/// Parses the three octal digits at the start of `text`.
-fn leading_octal_byte(text: &[u8]) -> Option<u8> {
-    let digits = std::str::from_utf8(text.get(..3)?).ok()?;
-    u8::from_str_radix(digits, 8).ok()
 }

@@ -7,16 +7,8 @@ use holdfast_core::domain::VolumeKind;
 
 use super::KernelPaths;
 use super::graph::Graph;
+use crate::providers::luks2::device_names::{UDEV_LINKS, device_path};
 use crate::volume::{Volume, VolumeState};
-
-/// The tags that name a device, with the directories under `/dev/disk` that resolve them.
-pub(in crate::providers::luks2) const TAGS: [(&str, &str); 5] = [
-    ("UUID=", "by-uuid"),
-    ("LABEL=", "by-label"),
-    ("PARTUUID=", "by-partuuid"),
-    ("PARTLABEL=", "by-partlabel"),
-    ("ID=", "by-id"),
-];
 
 /// Whether a thief who has the machine can read a file or block device. The variants are ordered
 /// from the worst case to the best.
@@ -105,7 +97,7 @@ impl<'a> Places<'a> {
     /// # Errors
     /// Fails if the name is not that of a block device, or if udev provides no names.
     pub(in crate::providers::luks2) fn device(&self, name: &str) -> io::Result<Option<KeyDevice>> {
-        let path = device_path(name.replace('"', ""));
+        let path = device_path(name, Path::new(UDEV_LINKS)).to_string_lossy().into_owned();
         let Some(relative) = path.strip_prefix("/dev/") else {
             return Err(io::Error::other("its device has a name of an unknown form"));
         };
@@ -150,16 +142,4 @@ impl<'a> Places<'a> {
             .min()
             .unwrap_or(Access::Unknown)
     }
-}
-
-/// Returns the path that resolves a name with one of the [`TAGS`], and any other name unchanged.
-fn device_path(name: String) -> String {
-    for (tag, directory) in TAGS {
-        if let Some(value) = name.strip_prefix(tag) {
-            // fstab and crypttab escape a space as `\040`, whereas udev's link names use `\x20`.
-            let value = value.replace("\\040", " ").replace(' ', "\\x20");
-            return format!("/dev/disk/{directory}/{value}");
-        }
-    }
-    name
 }

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use holdfast_core::crypto::Secret;
 
 use crate::providers::luks2::crypttab::Entry;
-use crate::providers::luks2::disks::places::TAGS;
+use crate::providers::luks2::device_names::has_tag;
 use crate::volume::Volume;
 
 /// Debian's keyscripts that ask the user for a passphrase or for the PIN of a smart card.
@@ -123,7 +123,7 @@ fn parse_key_source(key: &str) -> Source {
 }
 
 fn is_device(name: &str) -> bool {
-    name.starts_with("/dev/") || TAGS.iter().any(|(tag, _)| name.starts_with(tag))
+    name.starts_with("/dev/") || has_tag(name)
 }
 
 /// Splits at the first colon that is followed by a device name. Other colons are skipped, because
