@@ -23,6 +23,9 @@ use crate::{Rejection, StoreError, Table};
 #[derive(Default)]
 pub(crate) struct Dependants {
     pub(crate) devices: BTreeSet<DeviceId>,
+    /// The devices that may be heirs, because a shared volume had too many earlier holders to store
+    /// them. These devices have every restriction that is in use, whichever record is deleted.
+    pub(crate) possible: BTreeSet<DeviceId>,
     pub(crate) is_incomplete: bool,
 }
 
@@ -51,7 +54,7 @@ pub(in crate::query) fn dependant_blocker(
     let mut groups = restrictions.groups.clone();
     groups.retain(|group| policy.requires_dual_control(group));
 
-    let Dependants { devices, mut is_incomplete } =
+    let Dependants { devices, mut is_incomplete, .. } =
         heirs(source, records, &Extent::ALL, MAX_EXAMINED_LINKS)?;
     for heir in devices {
         let Some(record) = device_from(source, heir)? else { continue };
@@ -100,7 +103,7 @@ pub(crate) fn heirs(
     let mut dependants = Dependants::default();
     let mut remaining = limit;
     for record in records {
-        for volume in claimed_volumes(source, record)? {
+        for volume in claimed_volumes(source, record, limit.max(MAX_EXAMINED_KEYS))? {
             if is_cloned(source, volume)? {
                 continue;
             }
@@ -119,8 +122,12 @@ pub(crate) fn heirs(
                     let key = keys::inheritance(other, extent, volume);
                     let inherited: Option<Inheritance> =
                         read_record(source, Table::Inheritances, &key)?;
-                    if inherited.is_some_and(|inherited| inherited.holders.contains(&record.id)) {
+                    let Some(Inheritance { holders }) = inherited else { continue };
+
+                    if holders.contains(&record.id) {
                         dependants.devices.insert(other);
+                    } else if holders.is_empty() {
+                        dependants.possible.insert(other);
                     }
                 }
             }
@@ -130,12 +137,13 @@ pub(crate) fn heirs(
     Ok(dependants)
 }
 
-/// Returns the ids of a record's firmware and of its volumes, including archived ones.
+/// Returns the ids of a record's firmware and of its volumes, including about `limit` archived ones.
 fn claimed_volumes(
     source: &impl Source,
     record: &Device,
+    limit: usize,
 ) -> Result<BTreeSet<VolumeId>, StoreError> {
-    let first = volumes_of_device(source, record, None, MAX_EXAMINED_KEYS)?;
+    let first = volumes_of_device(source, record, None, limit)?;
     let ids = first.iter().chain(&record.volumes).map(|volume| volume.id);
     Ok(ids.chain(record.firmware().map(FirmwareUuid::as_volume)).collect())
 }

@@ -583,7 +583,8 @@ impl<'a, S: Source> Candidates<'a, S> {
 
             let successors = heirs(self.source, &family, &Extent::ALL, self.limits.keys)?;
             self.is_incomplete |= successors.is_incomplete;
-            queue.extend(successors.devices.into_iter().filter(|heir| seen.insert(*heir)));
+            let successors = successors.devices.into_iter().chain(successors.possible);
+            queue.extend(successors.filter(|heir| seen.insert(*heir)));
         }
         Ok(())
     }

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 
 use super::holders::{correct, data_disk, evidence, import, key_named, lose, registration};
 use super::*;
+use crate::KeyRef;
 use crate::query::SearchLimits;
 
 const DEVICES: std::ops::Range<u8> = 1..4;
@@ -146,13 +147,64 @@ fn rename_often(rig: &mut Rig, device_number: u8) {
     }
 }
 
-/// Applies the events, and compares each device's held keys with each key's holders.
-fn assert_searches_agree(events: Vec<Event>) {
+/// Registers more records with a volume's id than a command examines. Their ids sort first.
+fn crowd(rig: &mut Rig, volume_number: u8) {
+    let firmware_uuid = Some(FirmwareUuid::new(volume(volume_number).uuid()));
+    for number in 0..limits::MAX_RELATED_DEVICES as u128 + 6 {
+        let id = uuid::Uuid::from_u128((u128::from(volume_number) << 16) + number);
+        let device = DeviceId::new(id);
+        rig.enact(CommandBody::RegisterDevice(Registration {
+            device,
+            firmware_uuid,
+            ..registration(1)
+        }));
+    }
+}
+
+fn with_devices() -> Rig {
     let mut rig = Rig::ready();
     for number in DEVICES {
         report(&mut rig, number, Vec::new());
     }
+    rig
+}
 
+/// Returns the ids of all enrolled and imported records that the events can create.
+fn all_records() -> impl Iterator<Item = DeviceId> {
+    DEVICES.map(device).chain(IMPORTED_NAMES.map(DeviceId::of_name))
+}
+
+/// Returns the keys of other records that a record's evidence covers.
+fn keys_in_evidence(rig: &Rig, id: DeviceId) -> BTreeSet<KeyRef> {
+    let records = query::merge_family(rig.store(), id).unwrap();
+    let held = query::held_keys(rig.store(), &records, SearchLimits::NONE).unwrap();
+    held.keys.iter().map(|key| key.at).collect()
+}
+
+/// Applies the events to two states, and crowds a volume in one of them before the event with the
+/// index `crowded_at`. Checks that the crowd removes no key from any record's evidence.
+fn assert_crowd_hides_nothing(events: &[Event], crowded_at: usize, volume_number: u8) {
+    let [plain, crowded] = [None, Some(crowded_at)].map(|crowded_at| {
+        let mut rig = with_devices();
+        let mut imports = Vec::new();
+        for (index, event) in events.iter().enumerate() {
+            if crowded_at == Some(index) {
+                crowd(&mut rig, volume_number);
+            }
+            apply(&mut rig, *event, u8::try_from(index + 1).unwrap(), &mut imports);
+        }
+        rig
+    });
+
+    for id in all_records() {
+        let hidden = &keys_in_evidence(&plain, id) - &keys_in_evidence(&crowded, id);
+        assert!(hidden.is_empty(), "device {id} lacks {hidden:?}");
+    }
+}
+
+/// Applies the events, and compares each device's held keys with each key's holders.
+fn assert_searches_agree(events: Vec<Event>) {
+    let mut rig = with_devices();
     let mut stored = Vec::new();
     let mut imports = Vec::new();
     for (key_id, event) in (1..).zip(events) {
@@ -164,8 +216,7 @@ fn assert_searches_agree(events: Vec<Event>) {
     let read = |id| query::key_record(store, id, KeyVersion::NONE).unwrap();
     let stored: Vec<_> = stored.into_iter().filter_map(read).collect();
 
-    let imported = IMPORTED_NAMES.map(DeviceId::of_name);
-    for id in DEVICES.map(device).chain(imported) {
+    for id in all_records() {
         let records = query::merge_family(store, id).unwrap();
         let ids: BTreeSet<_> = records.iter().map(|record| record.id).collect();
 
@@ -214,14 +265,7 @@ fn many_records_with_a_volume_do_not_remove_a_disclosure_from_the_evidence() {
     report(&mut rig, 201, vec![disk]);
     rig.disclose(1, 0);
 
-    // These ids sort before that of the key's device.
-    for number in 100..170 {
-        let registration = Registration {
-            firmware_uuid: Some(FirmwareUuid::new(volume(21).uuid())),
-            ..registration(number)
-        };
-        rig.enact(CommandBody::RegisterDevice(registration));
-    }
+    crowd(&mut rig, 21);
     assert_eq!(evidence(&rig, device(201)).disclosures.len(), 1);
 
     let bounded = query::held_keys(rig.store(), &[record(&rig, 201)], SearchLimits::COMMAND);
@@ -246,6 +290,20 @@ fn corrected_key_without_an_id_still_follows_the_disks_of_its_former_machine() {
     assert!(query::held_key_ids(rig.store(), device(2)).unwrap().contains(&key.protector));
 }
 
+#[test]
+fn many_records_before_a_reinstallation_do_not_hide_its_keys_from_the_imported_record() {
+    let kind = ProtectorKind::BitLockerRecoveryPassword;
+    let event = |step, device, volume| Event { step, device, volume, kind };
+    let report = Step::Report { is_complete: true, listed_key: None, is_removable: false };
+
+    let events = [
+        event(Step::Import { has_id: true, has_volume: false, name: "pc-1" }, 1, 22),
+        event(report, 1, 21),
+        event(Step::Escrow { by_operator: false }, 2, 21),
+    ];
+    assert_crowd_hides_nothing(&events, 2, 21);
+}
+
 proptest! {
     #![proptest_config(property_config(64))]
 
@@ -254,5 +312,14 @@ proptest! {
         events in prop::collection::vec(event(), 1..12),
     ) {
         assert_searches_agree(events);
+    }
+
+    #[test]
+    fn many_records_with_a_volume_remove_no_key_from_any_evidence(
+        events in prop::collection::vec(event(), 1..12),
+        crowded_at: prop::sample::Index,
+        volume_number in VOLUMES,
+    ) {
+        assert_crowd_hides_nothing(&events, crowded_at.index(events.len()), volume_number);
     }
 }
