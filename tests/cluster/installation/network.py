@@ -272,7 +272,7 @@ def faults_behind_open_connections():
 
     wait_for_status(Exit.OK)
     fault(3, "tcp dport 7402 tcp flags == syn drop")
-    wait_for_status(Exit.PARTIAL, "New connections to server 3 fail")
+    wait_for_status(Exit.PARTIAL, "New connections to server 3 (keys3.test) fail")
     assert 'holdfast_fault{kind="peer_connection",severity="warning",node="3"} 1' in page(1, "metrics")[1]
     fault(3)
     wait_for_status(Exit.OK)
@@ -284,7 +284,7 @@ def faults_behind_open_connections():
     for host in SERVERS:
         others = " ".join(NAMES[other] for other in SERVERS if other != host)
         run(host, f"echo {GOOD_DNS} {others} >> /etc/hosts")
-    wait_for_status(Exit.PARTIAL, "New connections to servers 1, 2 and 3 fail")
+    wait_for_status(Exit.PARTIAL, "New connections to servers 1 (keys1.test), 2 (keys2.test) and 3 (keys3.test) fail")
     on_all(SERVERS, "sed -i '$d' /etc/hosts")
     wait_for_status(Exit.OK)
 
