@@ -94,11 +94,8 @@ def proxy(pc, is_open=lambda: True):
         windows.wine(SET_PROXY, f"http=127.0.0.1:1;https={address}", "<local>")
         try:
             windows.configure(pc.servers, ["C:"], firmware_uuid=str(uuid.uuid4()), host_name=pc.name)
-            # The agent reaches `localhost` and its addresses directly, but not the absolute name.
-            windows.set_policy(
-                windows.policy
-                | {"servers": [name.replace("127.0.0.1", "localhost.") for name in windows.policy["servers"]]}
-            )
+            servers = [name.replace("127.0.0.1", pc.servers.PROXIED_NAME) for name in windows.policy["servers"]]
+            windows.set_policy(windows.policy | {"servers": servers})
             windows.start()
             yield address, tunnels
         finally:
@@ -281,6 +278,6 @@ def winhttp_proxy(pc):
         wait_for_event(windows, known, 100)
         tunnels.clear()
         until("it answers", lambda: windows.status()["running"])
-        # The direct connection fails if the resolver does not know the absolute name.
+        # The direct connection fails, unless the agent has learned the servers' addresses.
         pc.agent("report", exits=(Exit.OK, Exit.UNAVAILABLE))
         assert not tunnels

@@ -69,8 +69,12 @@ def registry_data(value):
 class Servers(Cluster):
     """The servers that `holdfast dev` runs."""
 
+    # A name that only the tests' proxy knows. The agent never uses a proxy for `localhost`.
+    PROXIED_NAME = "local.test"
+
     def prepare(self):
         self.start_dev()
+        self.add_proxied_name()
         self.token = self.directory / "token"
         self.ask("administrator", "cert", "agent-ca", "create", exits=(Exit.OK, Exit.CONFLICT))
         self.ask("administrator", "device", "group", "create", "wine")
@@ -79,6 +83,17 @@ class Servers(Cluster):
         )
         self.ask("administrator", "user", "grant", "admin", "data-migration")
         self.set_policy()
+
+    def add_proxied_name(self):
+        """Gives the servers certificates that are also valid for PROXIED_NAME."""
+        issued = self.directory / "issued"
+        hosts = ["127.0.0.1", "localhost", self.PROXIED_NAME]
+        for node in 1, 2, 3:
+            issue = ["cert", "issue", "node", "--dir", self.directory / "pki", "--id", str(node), "--out", issued]
+            run([self.program, *issue, "--host", *hosts])
+            for file in issued.glob(f"node-{node}.*"):
+                file.replace(self.config(node).parent / file.name)
+        self.send_signal(signal.SIGHUP)
 
     def set_policy(self, rules=""):
         """Sets the compliance policy. Without rules, the agent manages only the volumes it is given."""
