@@ -191,6 +191,8 @@ impl RootKeyService {
         })
     }
 
+    /// Commits the unsealing. The shares are kept for a retry, unless the state machine refuses it:
+    /// their holders have not agreed to a later unsealing.
     async fn audit_unseal(
         &self,
         permit: &Permit,
@@ -199,8 +201,12 @@ impl RootKeyService {
         numbers: Vec<u8>,
     ) -> Result<(), ServiceError> {
         let by = UnsealedBy::Shares { node: self.context.node(), numbers };
-        self.change(permit, request_id, CommandBody::Unseal(Unseal { seals, by })).await?;
-        Ok(())
+        let unseal = CommandBody::Unseal(Unseal { seals, by });
+        let result = self.change(permit, request_id, unseal).await;
+        if matches!(result, Err(ServiceError::Rejected(_))) {
+            self.sealing.wipe_shares();
+        }
+        result.map(drop)
     }
 
     /// Seals all nodes. Each node discards its keys when it applies the command, and no node

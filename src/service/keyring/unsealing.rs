@@ -24,6 +24,7 @@ pub(crate) struct CollectedShares {
     seals: u64,
     /// The received key shares by number.
     shares: BTreeMap<u8, SubmittedShare>,
+    /// When the last new share arrived.
     last: Instant,
 }
 
@@ -64,7 +65,7 @@ impl Sealing {
         }
     }
 
-    /// Wipes all collected key shares, because one of them is forged.
+    /// Wipes all collected key shares.
     pub(crate) fn wipe_shares(&self) {
         *self.progress.lock() = None;
     }
@@ -109,9 +110,10 @@ impl Sealing {
             }
             None => {
                 progress.shares.insert(number, SubmittedShare { share, request_id });
+                // Only a new share extends the timeout, because anybody can make up a duplicate.
+                progress.last = Instant::now();
             }
         }
-        progress.last = Instant::now();
 
         if progress.given() < expected.set.threshold() {
             return Ok(ShareStep::More(progress.given()));

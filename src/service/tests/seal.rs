@@ -302,6 +302,23 @@ async fn without_a_quorum_nothing_is_unsealed_and_the_shares_are_not_lost() {
     assert!(split.give(23, 3).await.unwrap().unsealed);
 }
 
+#[tokio::test]
+async fn shares_are_discarded_if_the_restore_is_not_confirmed() {
+    let split = SplitKeyCluster::restarted().await;
+    let context = &split.bench.context;
+    let permit = split.bench.permit(&alice(), Operation::SealCluster).unwrap();
+    let state_time = context.state_meta().unwrap().time;
+    let restore = CommandBody::Restore { details: Default::default(), state_time, devices: 0 };
+    context.propose(&permit, request(19), restore).await.unwrap();
+
+    split.give(20, 1).await.unwrap();
+    split.give(21, 2).await.unwrap();
+    let error = split.give(22, 3).await.unwrap_err();
+
+    assert!(matches!(error, ServiceError::Rejected(Rejection::RestoreUnconfirmed(_))), "{error}");
+    assert_eq!(split.given().await, 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn shares_expire_when_no_further_share_arrives() {
     let split = SplitKeyCluster::restarted().await;
@@ -310,7 +327,8 @@ async fn shares_expire_when_no_further_share_arrives() {
     split.give(21, 2).await.unwrap();
 
     tokio::time::advance(KEY_SHARE_TTL).await;
-    assert_eq!(split.given().await, 2);
+    // A repeated share does not extend the timeout.
+    assert_eq!(split.give(21, 2).await.unwrap().given, 2);
 
     tokio::time::advance(std::time::Duration::from_millis(1)).await;
     refresh_sealing(&split.bench.context, &split.bench.sealing).await.unwrap();
