@@ -7,7 +7,9 @@ use holdfast_core::domain::{
 
 use crate::query::controls::mode::{kinds_of, restriction_kinds};
 use crate::query::controls::restrictions::{Restrictions, device_restrictions, restrictions};
-use crate::query::{Source, device_from, device_of_key, key_record, user_domains_from};
+use crate::query::{
+    Source, device_from, device_of_key, key_record, removed_users_from, user_domains_from,
+};
 use crate::records::KeyRecord;
 use crate::{ImportAmendment, StateMeta, Store, StoreError};
 
@@ -251,14 +253,15 @@ fn computer_differences(
     Ok(differences)
 }
 
-/// Returns true if only imports can write to a device record, and it has no group, mark or merge.
-/// Moving a key between two records of this kind neither changes its readers nor allows its
-/// deletion.
+/// Returns true if only imports can write to a device record, and it has no group, mark, merge
+/// or removed user. Moving a key between two records of this kind neither changes its readers nor
+/// allows its deletion.
 fn is_unassigned(source: &impl Source, id: DeviceId) -> Result<bool, StoreError> {
     let is_alone = device_from(source, id)?.is_none_or(|record| {
         record.merged_into.is_none() && record.merged_from.is_empty() && record.retired.is_none()
     });
     Ok(id.is_name_derived()
         && is_alone
+        && removed_users_from(source, id)?.entries.is_empty()
         && device_restrictions(source, id)? == Restrictions::default())
 }
