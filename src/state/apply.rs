@@ -78,6 +78,9 @@ struct Context<'a> {
     position: Position,
     command: &'a Command,
     body_digest: [u8; 32],
+    /// The log index at which the command was proposed. For a pending change, it is lower than the
+    /// index in `position`.
+    proposed_index: u64,
     /// Whether the command is a pending change that is now approved or due.
     is_released: bool,
     /// Whether the command is a destructive change whose waiting time has passed.
@@ -210,6 +213,7 @@ impl<'a> Batch<'a> {
             position,
             command,
             body_digest,
+            proposed_index: position.index,
             is_released: false,
             has_waited: false,
             is_dry_run: false,

@@ -99,7 +99,8 @@ keyed! {
     };
     PolicyVersion[version: sequence_from] = CompliancePolicy { text, set_by; set_at: set_at_ms };
     PendingChange[id: parse_change_id] = PendingChange {
-        command, approver; proposed_at: proposed_at_ms, waiting_since: waiting_since_ms,
+        command, proposed_index, approver;
+        proposed_at: proposed_at_ms, waiting_since: waiting_since_ms,
     } check |change| ensure(change.command.body.can_wait(), "command", "can't be a pending change");
     Approval[id: parse_approval_id] = Approval {
         key, other_keys, requester, reason, user, ticket;

@@ -14,6 +14,8 @@ pub struct PendingChange {
     pub command: Command,
     /// The time at which the pending change was proposed, by the state's clock.
     pub proposed_at: Timestamp,
+    /// The log index at which the pending change was proposed.
+    pub proposed_index: u64,
     /// The start of the waiting time; `None` for a proposal.
     pub waiting_since: Option<Timestamp>,
     /// The second administrator of a destructive change that waits; `None` in standard mode.

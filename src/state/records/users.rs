@@ -28,7 +28,7 @@ pub(crate) struct ObservedDomains {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AssignedKey {
     pub(crate) protector: ProtectorId,
-    /// The log index of the assignment. A later removal of the user ends the assignment.
+    /// The log index at which the assignment was proposed. A later removal of the user ends the assignment.
     pub(crate) index: u64,
 }
 
@@ -39,7 +39,7 @@ pub struct DeviceUser {
     pub user: User,
     /// Whether the agent's configuration lists the user.
     pub is_configured: bool,
-    /// The log index at which an administrator last assigned the user.
+    /// The log index at which the last assignment of the user was proposed.
     pub(crate) assigned_index: Option<u64>,
     /// Whether one of the device's removals covers the user. It is derived whenever the
     /// device is read.

@@ -81,6 +81,7 @@ impl Batch<'_> {
             // the command's audit record.
             command: Command { salt: Salt::default(), ..context.command.clone() },
             proposed_at: self.meta.time,
+            proposed_index: context.position.index,
             waiting_since: if needs_approval { None } else { Some(self.meta.time) },
             approver: None,
         };
@@ -366,6 +367,7 @@ impl Batch<'_> {
 const fn released_context<'a>(context: &Context<'a>, change: &'a PendingChange) -> Context<'a> {
     Context {
         command: &change.command,
+        proposed_index: change.proposed_index,
         is_released: true,
         has_waited: !change.needs_approval(),
         approver: change.approver.as_ref(),

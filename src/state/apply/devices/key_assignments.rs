@@ -62,7 +62,7 @@ impl Batch<'_> {
         }
 
         let (mut claims, _) = users_and_removals(&self.txn, key.device)?;
-        claims.users.assign_key(user, key.at.protector, context.position.index);
+        claims.users.assign_key(user, key.at.protector, context.proposed_index);
         if claims.users.assignments() > limits::MAX_DEVICE_USERS {
             return Err(Rejection::TooManyUserDecisions(limits::MAX_DEVICE_USERS).into());
         }

@@ -25,6 +25,8 @@ use crate::{
 impl Batch<'_> {
     /// Assigns a user to a device, which gives that user its escrowed keys through self-service,
     /// or assigns one imported key of the device to a user.
+    ///
+    /// An assignment is dated by its proposal, so that its approval cannot undo a later removal.
     pub(in crate::apply) fn assign_user(
         &mut self,
         context: &Context<'_>,
@@ -48,7 +50,7 @@ impl Batch<'_> {
         }
 
         let (mut claims, _) = users_and_removals(&self.txn, change.device)?;
-        let changed = claims.users.assign(&change.user, context.position.index);
+        let changed = claims.users.assign(&change.user, context.proposed_index);
         if claims.users.assignments() > limits::MAX_DEVICE_USERS {
             return Err(Rejection::TooManyUserDecisions(limits::MAX_DEVICE_USERS).into());
         }
@@ -59,7 +61,8 @@ impl Batch<'_> {
     }
 
     /// Removes a user immediately from a device, and from the devices and keys that inherit its
-    /// restrictions. Also cancels the user's pending assignments to these devices.
+    /// restrictions. Also cancels the user's pending assignments to the directly linked devices. Any
+    /// other pending assignment is older than the removal, and so has no effect on these keys.
     pub(in crate::apply) fn remove_user(
         &mut self,
         context: &Context<'_>,

@@ -252,6 +252,24 @@ fn removal_voids_a_pending_row_and_leaves_the_others() {
 }
 
 #[test]
+fn late_approval_does_not_undo_a_removal_from_any_holder() {
+    let mut rig = rig();
+    rig.accept(operator(ROOT), register(7, "berlin"));
+    rig.enter_two_person_mode();
+
+    // The removal cannot void the proposal, because the device holds the key only afterwards.
+    let proposal = propose(&mut rig, assign(record(2), "bob", 2));
+    rig.enact(remove(device(7), "bob"));
+    report_key(&mut rig, 7, 2);
+    rig.accept(operator(RUTH), CommandBody::ApproveChange(proposal));
+    assert!(!gets(&rig, "bob", 2));
+
+    let later_proposal = propose(&mut rig, assign(record(2), "bob", 2));
+    rig.accept(operator(RUTH), CommandBody::ApproveChange(later_proposal));
+    assert!(gets(&rig, "bob", 2));
+}
+
+#[test]
 fn approver_sees_that_a_key_was_moved_from_another_computer() {
     let mut rig = rig();
     let keys = vec![key_of(2, 1, 1).amendment(protector(1), record(1))];

@@ -125,3 +125,29 @@ fn removal_and_assignment_pass_to_later_records_until_the_inheritance_ends() {
         }
     }
 }
+
+#[test]
+fn late_approval_does_not_undo_a_removal_from_a_distant_record() {
+    let mut rig = rig();
+    log_in(&mut rig, "CORP\\ivan");
+    rig.accept(operator(ROOT), agent_ca(1, 0xca));
+    rig.accept(operator(ROOT), issue_for(1, group("berlin", 9)));
+
+    // Device 2 inherits from device 1, and is merged into device 3.
+    rig.accept(node(1), enrol_on(FirmwareUuid::new(device(1).uuid()), 1, 2, 2));
+    install(&mut rig, 3, 3, "CORP\\ivan");
+    rig.enact(CommandBody::MergeDevice { old: device(2), new: device(3), automatic: false });
+    rig.enter_two_person_mode();
+
+    let assignment = UserChange { device: device(3), ..change("CORP\\ivan") };
+    let assignment = CommandBody::AssignUser(assignment);
+    let Accepted::Held(held) = rig.accept(operator(ROOT), assignment.clone()) else {
+        panic!("not a proposal")
+    };
+    rig.accept(operator(ROOT), remove("CORP\\ivan"));
+    rig.accept(operator(RUTH), CommandBody::ApproveChange(held.id));
+    assert_eq!(keys(&rig), []);
+
+    approve(&mut rig, assignment);
+    assert_eq!(keys(&rig), [protector(3)]);
+}
