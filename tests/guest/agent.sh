@@ -15,8 +15,6 @@ unlock() {
     mount /dev/mapper/data /mnt/data
 }
 
-nobody_encrypts() { ! pgrep --full 'cryptsetup reencrypt' >/dev/null; }
-
 # Runs the agent's encryption step in a separate process.
 encrypt() {
     : >/run/progress

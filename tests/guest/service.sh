@@ -70,6 +70,8 @@ use_volume() {
 }
 
 is_encrypting() { pgrep --full 'cryptsetup reencrypt.*--resume-only'; }
+# cryptsetup ignores SIGTERM until it has derived the key, and would finish this small volume.
+has_progressed() { grep device_bytes /run/holdfast-agent/luks2/encrypt-*.log; }
 main_pid() { systemctl show --value --property=MainPID holdfast-agent; }
 is_another() { systemctl is-active holdfast-agent && [ "$(main_pid)" != "$1" ]; }
 
@@ -85,14 +87,20 @@ boot_1() {
     holdfast-agent protect "$disk" --key-file "$own"
     use_volume
     begin_writing
-    wait_for 120 is_encrypting
+    wait_for 120 has_progressed
     writes_go_on
 
     local killed
     killed=$(main_pid)
     kill -KILL "$killed"
     say "the agent was killed"
+    wait_for 120 nobody_encrypts
+    writes_go_on
+
+    # With a busy writer, the emulation of systemd's restart delay would take many minutes.
+    end_writing
     wait_for 300 is_another "$killed"
+    begin_writing
     wait_for 120 is_encrypting
     writes_go_on
     holdfast-agent status

@@ -46,6 +46,8 @@ end_writing() {
     wait "$writer"
 }
 
+nobody_encrypts() { ! pgrep --full 'cryptsetup reencrypt' >/dev/null; }
+
 last_written() { cat /var/lib/scenario/written 2>/dev/null || echo 0; }
 has_written() { [ "$(last_written)" -ge "$1" ]; }
 

@@ -53,3 +53,29 @@ agent_comes_back() {
     refused disabled systemctl is-enabled holdfast-agent
     refused inactive systemctl is-active holdfast-agent
 }
+
+# The child stands in for cryptsetup, which ignores SIGTERM while it derives the key, and must never
+# be killed.
+agent_unit_repeats_a_lost_signal() {
+    local state=/var/lib/holdfast-agent
+    cat >/test/agent <<'END'
+(
+    trap '' TERM
+    touch "$STATE_DIRECTORY/started"
+    while [ -d /proc/$$ ]; do sleep 0.1; done
+    sleep 2
+    trap 'touch "$STATE_DIRECTORY/terminated"; exit' TERM
+    while :; do sleep 0.1 || :; done
+) &
+exec sleep infinity
+END
+    mkdir /run/systemd/system/holdfast-agent.service.d
+    printf '%s\n' '[Service]' Type=exec ExecStart= 'ExecStart=/bin/sh /test/agent' TimeoutStopSec=15 \
+        >/run/systemd/system/holdfast-agent.service.d/stand-in.conf
+    systemctl daemon-reload
+
+    systemctl start holdfast-agent
+    wait_for test -e "$state/started"
+    systemctl stop holdfast-agent
+    test -e "$state/terminated"
+}

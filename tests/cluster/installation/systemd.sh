@@ -197,6 +197,7 @@ reinstall() {
     server_comes_back
     reports_edits_that_prevent_a_start
     agent_comes_back
+    agent_unit_repeats_a_lost_signal
 }
 
 umask 022
