@@ -85,7 +85,8 @@ def follow(laptop):
 
     threading.Thread(target=watch_console, daemon=True).start()
     # The timeout applies to each line of the log, because one step may take longer.
-    while "finish-install.d/99reboot" not in (line := laptop.shell.expect(r"[^\n]*\n")[0]):
+    # The line of the very last step may not arrive before the reboot.
+    while "finish-install.d/95umount" not in (line := laptop.shell.expect(r"[^\n]*\n")[0]):
         if step := re.search(r"Menu item '\S+' selected|in-target: .*holdfast.*", line):
             log(f"installer: {step[0].strip()}")
     laptop.qemu.wait(TIMEOUT_S)
