@@ -115,7 +115,7 @@ is_protected_with_an_exposed_admin_key() {
 }
 
 boot_2() {
-    wait_for 120 is_encrypting
+    wait_for 120 has_progressed
     say "the agent goes on by itself, without servers"
     systemctl stop holdfast-agent
     start_servers

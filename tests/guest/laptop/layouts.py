@@ -6,7 +6,8 @@ Every layout is also captured for tests/agent/layouts.rs, which needs no guest.
 from collections import namedtuple
 from pathlib import Path
 
-from machine import check
+from journey import Exit
+from machine import Failure, check
 
 POLICY = """[all]
 encrypt_operating_system = "required"
@@ -159,6 +160,13 @@ BTRFS = [
 LAYOUTS = {"lvm": LVM, "btrfs": BTRFS}
 
 
+def report(laptop):
+    """Sends a report. The command's result is partial while an added volume waits for a passphrase."""
+    code, output = laptop.attempt("holdfast-agent report")
+    if code not in (Exit.OK, Exit.PARTIAL):
+        raise Failure(f"exit code {code} from the report:\n{output}")
+
+
 def play(laptop, servers, base, captures):
     """Checks the verdict on each layout of an enrolled laptop, and saves the captures."""
     captures.mkdir(exist_ok=True)
@@ -167,7 +175,7 @@ def play(laptop, servers, base, captures):
     for layout in LAYOUTS[base]:
         laptop.run(f"{FUNCTIONS}{layout.create}\nudevadm settle")
         (captures / f"{layout.name}.txt").write_text(laptop.run(script) + "\n")
-        laptop.run("holdfast-agent report")
+        report(laptop)
         # MBAM's report shows a device without a key as non-compliant, but its filter tells them apart.
         if layout.verdict == NO_KEY:
             check(
@@ -177,5 +185,5 @@ def play(laptop, servers, base, captures):
             check(layout.name, servers.verdict(name), layout.verdict)
         laptop.run(f"{layout.remove}\nudevadm settle; wipefs -qa /dev/vdc /dev/vdd")
         # Some findings outlast their layout.
-        laptop.run("holdfast-agent report")
+        report(laptop)
         servers.call("administrator", "device", "dismiss-findings", name, "--reason", layout.name)
