@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use holdfast_proto::v1;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
@@ -23,6 +24,32 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Stopping the faulty server tests that it comes back. Stopping another server makes the service
 /// depend on the faulty one.
 const ANY_SERVER_PROBABILITY: f64 = 0.5;
+
+/// The state that a restarted server must reach.
+#[derive(Clone, Copy)]
+enum Recovery {
+    /// For a server that the current fault has hit. With too little CPU time or bandwidth, it may
+    /// apply entries more slowly than the clients write them. It must catch up after the heal.
+    Rejoined,
+    CaughtUp,
+}
+
+impl Recovery {
+    fn is_shown_by(self, status: &v1::GetStatusResponse) -> bool {
+        let Some(member) = own_status(status) else { return false };
+        match self {
+            Self::Rejoined => member.unsealed && status.leader_id != 0,
+            Self::CaughtUp => member.unsealed && !member.lagging,
+        }
+    }
+
+    fn description(self) -> &'static str {
+        match self {
+            Self::Rejoined => "it is unsealed and has contact with a leader",
+            Self::CaughtUp => "it is unsealed and has caught up",
+        }
+    }
+}
 
 impl Run {
     /// Asks whether a server can be stopped, at least once and until `limit` has passed. Fails with
@@ -88,9 +115,11 @@ impl Run {
         let service_result = load.escrow_and_disclose(SERVICE_TIMEOUT, rng).await;
 
         let started_at = self.recorder.now();
-        let restart_result = self.bring_back(server).await;
+        let recovery =
+            if faulty.contains(&server.id()) { Recovery::Rejoined } else { Recovery::CaughtUp };
+        let restart_result = self.bring_back(server, recovery).await;
         let effect = match &restart_result {
-            Ok(()) => Effect::Installed { seen: "it is unsealed and has caught up".to_owned() },
+            Ok(()) => Effect::Installed { seen: recovery.description().to_owned() },
             Err(error) => Effect::Indeterminate { why: format!("{error:#}") },
         };
         self.record_fault_step(started_at, number, SAFE_STOP, &injection, FaultStep::Heal, effect);
@@ -105,8 +134,8 @@ impl Run {
         }
     }
 
-    /// Starts a server, and waits until it is unsealed and has caught up with a leader.
-    async fn bring_back(&self, server: &Server) -> anyhow::Result<()> {
+    /// Starts a server, and waits until its status shows the given recovery.
+    async fn bring_back(&self, server: &Server, recovery: Recovery) -> anyhow::Result<()> {
         self.world.start(server).await?;
 
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
@@ -114,9 +143,7 @@ impl Run {
             // Unlike `administrator_of`, this client waits long enough for a distant server.
             let client =
                 self.world.client_at(&server.addresses.client, ADMINISTRATOR, STATUS_TIMEOUT)?;
-            let status = client.status().await.ok();
-            let node_status = status.as_ref().and_then(own_status);
-            if node_status.is_some_and(|node_status| node_status.unsealed && !node_status.lagging) {
+            if client.status().await.is_ok_and(|status| recovery.is_shown_by(&status)) {
                 return Ok(());
             }
 
