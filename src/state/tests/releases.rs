@@ -18,9 +18,6 @@ pub(crate) use recorder::Recorder;
 const ADVICE: &str = "Servers of that release would diverge from this program. Keep the released \
     behaviour, and make the change in a new state version (docs/develop/state-versions.md).";
 
-/// The only version that has no recording to compare with.
-const BEFORE_FIRST_RELEASE: &str = "0.3.0-dev";
-
 fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/state/releases")
 }
@@ -28,10 +25,6 @@ fn directory() -> PathBuf {
 /// Returns the version of each release, with the content of one of its files.
 fn released(file: &str) -> Vec<(String, Vec<u8>)> {
     let mut releases = Vec::new();
-    if env!("CARGO_PKG_VERSION") == BEFORE_FIRST_RELEASE && !directory().exists() {
-        return releases;
-    }
-
     for release in std::fs::read_dir(directory()).expect("no release is recorded") {
         let release = release.unwrap();
         let version = release.file_name().into_string().unwrap();
