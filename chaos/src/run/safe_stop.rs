@@ -4,7 +4,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use holdfast_proto::v1;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
@@ -18,38 +17,14 @@ use crate::workload::Workload;
 /// Time after which an outage counts as permanent, however busy the machine is. The checker
 /// `available` enforces the promised bound.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time after which a restarted server that is still catching up counts as slowed by its fault.
+const SLOW_CATCH_UP_TIME: Duration = Duration::from_secs(30);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Probability that the server to stop is chosen among all servers, including the faulty one.
 /// Stopping the faulty server tests that it comes back. Stopping another server makes the service
 /// depend on the faulty one.
 const ANY_SERVER_PROBABILITY: f64 = 0.5;
-
-/// The state that a restarted server must reach.
-#[derive(Clone, Copy)]
-enum Recovery {
-    /// For a server that the current fault has hit. With too little CPU time or bandwidth, it may
-    /// apply entries more slowly than the clients write them. It must catch up after the heal.
-    Rejoined,
-    CaughtUp,
-}
-
-impl Recovery {
-    fn is_shown_by(self, status: &v1::GetStatusResponse) -> bool {
-        let Some(member) = own_status(status) else { return false };
-        match self {
-            Self::Rejoined => member.unsealed && status.leader_id != 0,
-            Self::CaughtUp => member.unsealed && !member.lagging,
-        }
-    }
-
-    fn description(self) -> &'static str {
-        match self {
-            Self::Rejoined => "it is unsealed and has contact with a leader",
-            Self::CaughtUp => "it is unsealed and has caught up",
-        }
-    }
-}
 
 impl Run {
     /// Asks whether a server can be stopped, at least once and until `limit` has passed. Fails with
@@ -115,39 +90,57 @@ impl Run {
         let service_result = load.escrow_and_disclose(SERVICE_TIMEOUT, rng).await;
 
         let started_at = self.recorder.now();
-        let recovery =
-            if faulty.contains(&server.id()) { Recovery::Rejoined } else { Recovery::CaughtUp };
-        let restart_result = self.bring_back(server, recovery).await;
+        let restart_result = self.bring_back(server, faulty.contains(&server.id())).await;
         let effect = match &restart_result {
-            Ok(()) => Effect::Installed { seen: recovery.description().to_owned() },
+            Ok(seen) => Effect::Installed { seen: (*seen).to_owned() },
             Err(error) => Effect::Indeterminate { why: format!("{error:#}") },
         };
         self.record_fault_step(started_at, number, SAFE_STOP, &injection, FaultStep::Heal, effect);
         server.set_at_risk(was_at_risk);
 
-        for error in
-            [stop_result, service_result, restart_result].into_iter().filter_map(Result::err)
-        {
+        let results = [stop_result, service_result, restart_result.map(drop)];
+        for error in results.into_iter().filter_map(Result::err) {
             let problem =
                 format!("the status permitted the stop of {}, but {error:#}", injection.target);
             self.world.record_anomaly(SAFE_STOP, problem);
         }
     }
 
-    /// Starts a server, and waits until its status shows the given recovery.
-    async fn bring_back(&self, server: &Server, recovery: Recovery) -> anyhow::Result<()> {
+    /// Starts a server, waits until it is unsealed and has caught up with a leader, and returns a
+    /// description of its state.
+    ///
+    /// A faulty server may lack the CPU time or the bandwidth to apply entries as fast as the
+    /// clients write them, and it unseals only when it has caught up. After
+    /// [`SLOW_CATCH_UP_TIME`], progress is therefore enough. It must catch up after the heal.
+    async fn bring_back(&self, server: &Server, is_faulty: bool) -> anyhow::Result<&'static str> {
         self.world.start(server).await?;
 
-        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        let started_at = Instant::now();
+        let mut first_applied_index = None;
         loop {
             // Unlike `administrator_of`, this client waits long enough for a distant server.
             let client =
                 self.world.client_at(&server.addresses.client, ADMINISTRATOR, STATUS_TIMEOUT)?;
-            if client.status().await.is_ok_and(|status| recovery.is_shown_by(&status)) {
-                return Ok(());
+            if let Ok(status) = client.status().await
+                && let Some(member) = own_status(&status)
+            {
+                if member.unsealed && !member.lagging {
+                    return Ok("it is unsealed and has caught up");
+                }
+
+                let first_index = *first_applied_index.get_or_insert(member.applied_index);
+                let is_catching_up =
+                    member.lagging && status.leader_id != 0 && member.applied_index > first_index;
+                if is_faulty && is_catching_up && started_at.elapsed() >= SLOW_CATCH_UP_TIME {
+                    return Ok("it follows a leader, and is still catching up");
+                }
             }
 
-            ensure!(Instant::now() < deadline, "it did not come back: {}", server.last_line());
+            ensure!(
+                started_at.elapsed() < RECOVERY_TIMEOUT,
+                "it did not come back: {}",
+                server.last_line()
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
