@@ -1,5 +1,6 @@
 //! Tests that `holdfast bench` reports accurately on a running cluster.
 
+use holdfast_core::domain::limits;
 use serde_json::Value;
 
 use crate::exit;
@@ -27,8 +28,13 @@ async fn every_workload_reports_results_and_fails_if_no_call_succeeds() {
         let report = bench(&harness, load, "1", &[]).await.assert_code(exit::OK).json();
         assert_eq!(report["workload"], load);
         assert_eq!((&report["clients"], &report["connections"]), (&2.into(), &2.into()));
-        assert_eq!(report["errors"], serde_json::json!({}), "{report}");
         let count = number(&report, "/operations");
+        let mut errors = report["errors"].as_object().unwrap().clone();
+        // On a fast machine, an operator uses up the quota of an hour within the second.
+        if load == "disclose" && count >= f64::from(limits::DEFAULT_REQUESTER_PER_HOUR) {
+            errors.remove("exhausted");
+        }
+        assert!(errors.is_empty(), "{report}");
         let seconds = number(&report, "/seconds");
         assert!(count >= 1.0 && seconds > 0.0 && seconds <= 1.0, "{report}");
         let rate = number(&report, "/operations_per_second");
