@@ -104,8 +104,9 @@ pub fn merge(results: ImportResult) -> Result<MergedImport, SpillError> {
     let computers = merged.add_macs(mac_keys, &results.keyless_macs, computers)?;
     let keys = normalise_domains(keys, &computers)?;
     let keys = merged.remove_duplicates(keys, &mut counts)?;
-    let keys = merged.refuse_ambiguous(keys)?;
-    merged.add_by_computer(keys, &computers, &mut counts)?;
+    let mut holders = SpillList::sorted(Computer::add_name_to_sort_key);
+    let keys = merged.refuse_ambiguous(keys, &mut holders)?;
+    merged.add_by_computer(keys, &holders, &computers, &mut counts)?;
 
     counts.add_notes(&mut merged.notes);
     merged.report_incomplete()?;
@@ -306,10 +307,12 @@ impl MergedImport {
     }
 
     /// Refuses the keys whose id appears with several different secrets. The keys are sorted by id,
-    /// and the remaining ones are returned sorted by volume.
+    /// and the remaining ones are returned sorted by volume. Their other computers are added to
+    /// `holders`.
     fn refuse_ambiguous(
         &mut self,
         keys: SpillList<FoundKey>,
+        holders: &mut SpillList<Computer>,
     ) -> Result<SpillList<FoundKey>, SpillError> {
         let mut keys = keys.iter();
         let mut remaining = SpillList::sorted(by_volume);
@@ -330,6 +333,7 @@ impl MergedImport {
                 ));
             }
             let Some(second) = keys.peek()?.filter(|key| has_same_id(key)) else {
+                holders.extend(first.other_computers.iter().map(|(computer, _)| computer.clone()));
                 remaining.push(first);
                 continue;
             };
@@ -360,17 +364,26 @@ impl MergedImport {
     }
 
     /// Adds the keys, which are sorted by volume, counts the computers, and lists those without a
-    /// key.
+    /// key. The `holders`, which are sorted by name, have a key that is kept under another computer.
     fn add_by_computer(
         &mut self,
         keys: SpillList<FoundKey>,
+        holders: &SpillList<Computer>,
         computers: &SpillList<Computer>,
         counts: &mut Counts,
     ) -> Result<(), SpillError> {
         let mut keys = keys.iter();
+        let mut holders = holders.iter();
         let mut computers = computers.iter();
         while let Some(group) = SameName::read(&mut computers)? {
             let mut owners = BTreeSet::new();
+            while let Some(holder) =
+                holders.next_if(|next| next.name.to_lowercase() <= group.name)?
+            {
+                if holder.name.to_lowercase() == group.name {
+                    owners.insert(KeyOwner::of(&holder));
+                }
+            }
             while let Some(key) = keys.peek()? {
                 let name = key.computer.name.to_lowercase();
                 if name > group.name {

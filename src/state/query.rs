@@ -109,7 +109,9 @@ pub(super) use devices::inventory::{apply_listing, has_waiting_user};
 pub use devices::key_assignments::{
     AssignmentProblem, Computer, ComputerUser, PlannedAssignment, plan_key_assignment,
 };
-pub(super) use devices::key_assignments::{assigned_users, is_assigned_to, keys_to_assign};
+pub(super) use devices::key_assignments::{
+    assigned_users, is_assigned_to, keys_to_assign, users_of_assigned_key,
+};
 pub(super) use devices::key_users::{ImportedRecord, imported_key_of};
 use devices::links::{HeldKeys, ImportedRecords};
 pub use devices::links::{Link, merge_targets};

@@ -64,6 +64,7 @@ pub(crate) const ADDITIONS: &Additions = &[(
         Item::Field("ImportedHolder.host_name"),
         Item::Field("ImportedHolder.serial_number"),
         Item::Field("ImportedHolder.created_ms"),
+        Item::Field("DeviceClaims.listed_key_ids"),
         Item::Field("CommandBody.update_computers"),
         Item::Field("UpdateComputers.changed"),
         Item::Field("UpdateComputers.removed_ids"),

@@ -79,6 +79,17 @@ fn deleted_shared_and_withheld_keys_are_named() {
 }
 
 #[test]
+fn second_computer_of_a_key_is_not_listed_as_without_a_key() {
+    for id in [ID, ""] {
+        let rows = format!("PC-3,{id},{KEY}\nPC-2,,\npc-1,{id},{KEY}\nPC-4,{id},{KEY}\n");
+        let result = imported(&[&format!("Computer,KeyId,Key\n{rows}")]);
+
+        let names: Vec<_> = result.without_key.iter().map(|computer| &*computer.name).collect();
+        assert_eq!((result.keys.len(), result.computers, names), (1, 4, vec!["PC-2"]), "{id}");
+    }
+}
+
+#[test]
 fn split_times_shortened_volume_ids_and_unnamed_mbam_columns_are_used() {
     let split =
         format!("Host;Date;Time;GMT;KeyId;Key\nPC1;2026-03-29;03:15:00;+02:00;{ID};{KEY}\n");

@@ -178,6 +178,7 @@ message! {
         host_name, users, last_unlock_change, reported_claim_count;
         kept_claims: former_claims,
         recovery_keys: recovery_key_ids,
+        listed_keys: listed_key_ids,
     };
     PolicyRecord = PolicyRecord { revision, policy, set_by; set_at: set_at_ms } check |record| {
         ensure(record.revision < u64::MAX, "revision", "is more than any state comes to")

@@ -132,6 +132,19 @@ impl DeviceUsers {
         self.entries.iter().filter(move |entry| entry.has_key(protector))
     }
 
+    /// Returns the accounts to which an imported key is assigned.
+    pub(crate) fn accounts_with_key(&self, protector: ProtectorId) -> Vec<Account> {
+        self.with_key(protector).map(DeviceUser::account).collect()
+    }
+
+    /// Ends the access of every user who was not assigned after the log index `index`.
+    pub(crate) fn remove_until(&mut self, index: u64) {
+        for entry in &mut self.entries {
+            entry.is_removed |= entry.assigned_index <= Some(index);
+            entry.assigned_keys.retain(|key| key.index > index);
+        }
+    }
+
     /// Returns true if the inventory states the device's users, and this one is not among them.
     pub(crate) fn is_unlisted(&self, account: &Account, domains: &UserDomains) -> bool {
         let may_be_account = |listed: &Account| {

@@ -19,6 +19,9 @@ pub(crate) struct DeviceClaims {
     /// The ids of the recovery keys that the device reported on its volumes, including keys
     /// that it did not escrow.
     pub(crate) recovery_keys: BTreeSet<ProtectorId>,
+    /// The imported keys of other records that a source lists under this record too. Unlike a
+    /// report, such a listing counts only with the key's password.
+    pub(crate) listed_keys: BTreeSet<ProtectorId>,
     /// The index entries that no report removes: the host names and key ids of earlier reports, the
     /// claims that an administrator has ended, and the origins of the record's imported keys.
     pub(crate) kept_claims: BTreeSet<Claim>,

@@ -79,6 +79,9 @@ fn key_fields(facts: &DeviceEvidence, key: &StoredKeyFacts) -> Vec<String> {
         }
         None => fields.push(format_field("Users", format_users(&key.users))),
     }
+    if !key.former_users.is_empty() {
+        fields.push(format_field("Former users", format_users(&key.former_users)));
+    }
     fields
 }
 

@@ -32,6 +32,7 @@ impl Batch<'_> {
             users,
             recovery_keys,
             last_unlock_change: old.last_unlock_change,
+            listed_keys: old.listed_keys.clone(),
             kept_claims: old.kept_claims.clone(),
             reported_claim_count: old.reported_claim_count,
         };

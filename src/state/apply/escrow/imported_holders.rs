@@ -3,11 +3,13 @@
 //! The key stays where it is, with its groups and users. The computer gets a record, which claims
 //! the key's id as an agent would, so that the key has the computer's restrictions too.
 
-use holdfast_core::domain::{AuditAction, AuditCode, AuditOutcome, Detail, Right, Text};
+use holdfast_core::domain::{
+    AuditAction, AuditCode, AuditOutcome, Detail, KeyVersion, Right, Text,
+};
 
 use crate::apply::audit::fields::{AuditFields, event};
 use crate::apply::{Batch, Context, RuleResult};
-use crate::query::{is_held_by, key_record};
+use crate::query::{claims_from, is_held_by, key_record};
 use crate::records::{Claim, KeyRecord};
 use crate::{Accepted, ImportedHolder, Rejection};
 
@@ -50,8 +52,15 @@ impl Batch<'_> {
         self.admit_key(context, record, AuditCode::KeyImported)?;
         self.device_for_import(record, host_name, serial_number)?;
 
-        let claims = [Claim::key(key.at.protector)].into_iter();
-        self.keep_claims(record, claims.chain(Claim::import_of_name(host_name)).collect())?;
+        let mut claims = claims_from(&self.txn, record)?;
+        claims.kept_claims.insert(Claim::key(key.at.protector));
+        claims.kept_claims.extend(Claim::import_of_name(host_name));
+        // A search for the computer must not offer a key whose password the computer may not know.
+        // Any device can escrow another password under the id, and a Mac can copy an envelope.
+        if key.at.version == KeyVersion::IMPORTED && !key.is_of_mac() {
+            claims.listed_keys.insert(key.at.protector);
+        }
+        self.put_claims(record, &claims)?;
 
         // Flush the cache, because the check of the next holder reads devices from the transaction.
         self.flush_devices()?;

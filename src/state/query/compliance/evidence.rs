@@ -10,10 +10,10 @@ use holdfast_core::domain::{
 use crate::query::devices::names::{SimilarRecord, similar_records};
 use crate::query::holders::held_keys::{Effort, SharedId, restricted_keys};
 use crate::query::{
-    Connection, DeviceCache, DeviceEvaluation, KeyRelation, SCAN_RECORDS, Search, SearchResults,
-    UnlockOverview, all_keys_of, assigned_users, audit_records, audit_span, claimants, claimed_ids,
-    device_from, foreign_copies, merge_family, newest_key_record, referenced_key, summary_of,
-    unlock_overview,
+    Connection, DeviceCache, DeviceEvaluation, ImportedRecord, KeyRelation, SCAN_RECORDS, Search,
+    SearchResults, Source, UnlockOverview, all_keys_of, assigned_users, audit_records, audit_span,
+    claimants, claimed_ids, claims_from, device_from, foreign_copies, merge_family,
+    newest_key_record, referenced_key, summary_of, unlock_overview,
 };
 use crate::records::{Claim, Device, KeyRecord, KeyRef, Mark, is_label};
 use crate::{KeySummary, StateMeta, Store, StoreError, Table};
@@ -89,10 +89,13 @@ pub struct StoredKeyFacts {
     /// The users that the source has stated, and those to whom the key is assigned. It is empty for
     /// the key of another machine's record.
     pub users: Vec<User>,
+    /// The users who were removed or replaced. An inventory may drop a stolen computer before
+    /// anybody marks it as lost.
+    pub former_users: Vec<User>,
 }
 
 impl StoredKeyFacts {
-    fn of(key: &KeyRecord, users: Vec<User>) -> Self {
+    fn of(key: &KeyRecord) -> Self {
         let has_volume = key.imported_as().is_none() || key.source_volume.is_some();
         Self {
             key: key.at,
@@ -100,8 +103,30 @@ impl StoredKeyFacts {
             host_name: key.host_name.clone(),
             volume: Some(key.volume).filter(|id| has_volume && !is_label(*id)),
             created_at: key.source_time(),
-            users,
+            users: Vec::new(),
+            former_users: Vec::new(),
         }
+    }
+
+    /// Returns the facts about an imported key of `record`.
+    fn with_users(
+        source: &impl Source,
+        record: &ImportedRecord,
+        key: &KeyRecord,
+    ) -> Result<Self, StoreError> {
+        let (mut former_users, mut users): (Vec<_>, Vec<_>) =
+            key.users.iter().cloned().partition(|user| record.is_former_user(user));
+        users.extend(assigned_users(source, key)?.into_iter().map(|account| account.user));
+        users.dedup_by(|user, other| user.is_same(other));
+
+        // The stored entries still have the keys that a removal has ended.
+        let entries = claims_from(source, key.device)?.users.entries.into_iter();
+        let assignees = entries.filter(|entry| entry.has_or_had_key(key.at.protector));
+        former_users.extend(assignees.map(|entry| entry.user));
+        former_users.retain(|former| users.iter().all(|user| !user.is_same(former)));
+        former_users.dedup_by(|user, other| user.is_same(other));
+
+        Ok(Self { users, former_users, ..Self::of(key) })
     }
 }
 
@@ -221,20 +246,20 @@ pub fn device_evidence(
     let mut deleted_keys = BTreeSet::new();
     let cache = &DeviceCache::new(store);
     for record in &merged {
-        keys.extend(all_keys_of(store, record, usize::MAX)?);
+        let own_keys = all_keys_of(store, record, usize::MAX)?;
+        if let Some(imported) = ImportedRecord::read(cache, record.id)? {
+            for key in own_keys.iter().filter(|key| key.imported_as().is_some()) {
+                stored_keys.push(StoredKeyFacts::with_users(cache, &imported, key)?);
+            }
+        }
+        keys.extend(own_keys);
         deleted_keys.extend(claimed_ids(store, Table::DeletedKeys, record, usize::MAX)?);
-    }
-    for key in keys.iter().filter(|key| key.imported_as().is_some()) {
-        let mut users = key.users.clone();
-        users.extend(assigned_users(cache, key)?.into_iter().map(|account| account.user));
-        users.dedup_by(|user, other| user.is_same(other));
-        stored_keys.push(StoredKeyFacts::of(key, users));
     }
     stored_keys.sort_by_key(|key| std::cmp::Reverse(key.created_at));
 
     for (key, relation) in restricted.keys {
         if matches!(relation, KeyRelation::Held(_)) {
-            stored_keys.push(StoredKeyFacts::of(&key, Vec::new()));
+            stored_keys.push(StoredKeyFacts::of(&key));
         }
         keys.push(key);
     }

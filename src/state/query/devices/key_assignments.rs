@@ -18,7 +18,7 @@ use crate::query::{
     DeviceCache, Source, claims_from, computers_named_from, enrolment_from, is_version_3,
     merge_family, setting_from, user_domains_from, users_and_removals,
 };
-use crate::records::{Device, DeviceUser, KeyRecord};
+use crate::records::{Device, DeviceClaims, KeyRecord, RemovedUsers};
 use crate::{Account, KeyAssignment, Store, StoreError};
 
 /// The reason why a row of an assignment is held back.
@@ -333,19 +333,28 @@ pub(crate) fn assigned_users(
     source: &impl Source,
     key: &KeyRecord,
 ) -> Result<Vec<Account>, StoreError> {
+    let (claims, _) = users_of_assigned_key(source, key)?;
+    Ok(claims.users.accounts_with_key(key.at.protector))
+}
+
+/// Returns the users of a key's record, and the removals from all holders of the key. Both are empty
+/// if the key is not assigned.
+pub(crate) fn users_of_assigned_key(
+    source: &impl Source,
+    key: &KeyRecord,
+) -> Result<(DeviceClaims, RemovedUsers), StoreError> {
     // An assignment applies only to the imported version, because any device can escrow another key
     // under the same id.
     if key.at.version != KeyVersion::IMPORTED {
-        return Ok(Vec::new());
+        return Ok(Default::default());
     }
 
     // Most keys are not assigned, and need no search for their holders.
     if claims_from(source, key.device)?.users.with_key(key.at.protector).next().is_none() {
-        return Ok(Vec::new());
+        return Ok(Default::default());
     }
 
-    let (claims, _) = users_of_imported_key(source, key)?;
-    Ok(claims.users.with_key(key.at.protector).map(DeviceUser::account).collect())
+    users_of_imported_key(source, key)
 }
 
 /// Returns true if a key is assigned to an account, under that name and SID.

@@ -146,7 +146,7 @@ impl ImportedRecord {
         end.is_some_and(|mark| key.escrowed_at > mark.at)
     }
 
-    fn is_former_user(&self, user: &User) -> bool {
+    pub(in crate::query) fn is_former_user(&self, user: &User) -> bool {
         let has_ended =
             self.claims.users.entries.iter().any(|entry| {
                 entry.is_former() && self.domains.may_be_same_person(&entry.user, user)

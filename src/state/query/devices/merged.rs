@@ -3,14 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{DeviceId, DeviceScope, SearchTerm, VolumeId};
+use holdfast_core::domain::{DeviceId, DeviceScope, KeyVersion, SearchTerm, VolumeId};
 
 use super::links::with_merged;
 use crate::query::recovery::search::Candidates;
 use crate::query::{
-    SCAN_RECORDS, SearchResults, Source, device_from, key_record, keys_of_volumes, own_key_history,
+    SCAN_RECORDS, SearchResults, Source, claims_from, device_from, has_claim, is_in_scope,
+    key_record, keys_of_volumes, own_key_history,
 };
-use crate::records::{Device, KeyRecord, KeyRef};
+use crate::records::{Claim, Device, KeyRecord, KeyRef};
 use crate::{KeySummary, Store, StoreError};
 
 /// Returns at most `limit` key versions of a device, followed by those of the records that were
@@ -50,7 +51,8 @@ pub fn key_history(
 }
 
 /// Returns at most `limit` key versions of the selected volumes of merged records, and whether
-/// there are more. The keys of the first record come first.
+/// there are more. The keys of the first record come first. Last come the imported keys of other
+/// records that a source lists under these too.
 pub(crate) fn keys_of_records(
     source: &impl Source,
     records: &[Device],
@@ -65,6 +67,24 @@ pub(crate) fn keys_of_records(
         let found = keys_of_volumes(source, record, volume, remaining, scope)?;
         keys.extend(found.items);
         truncated |= found.truncated;
+    }
+
+    for record in records {
+        let listed = claims_from(source, record.id)?.listed_keys;
+        truncated |= listed.len() > limit;
+        for id in listed.into_iter().take(limit) {
+            if let Some(key) = key_record(source, id, KeyVersion::IMPORTED)?
+                && volume.is_none_or(|volume| volume == key.volume)
+                && !key.is_among(&keys)
+                && !has_claim(source, record.id, Claim::ended(key.at))?
+                && is_in_scope(source, &key, scope)?
+            {
+                if keys.len() == limit {
+                    return Ok(SearchResults { items: keys, truncated: true });
+                }
+                keys.push(key);
+            }
+        }
     }
 
     Ok(SearchResults { items: keys, truncated })

@@ -8,12 +8,11 @@ use holdfast_core::domain::{
 
 use crate::query::escrow::ownership::{claimants, is_device_denied, users_under};
 use crate::query::{
-    BootLayout, DeviceCache, SCAN_RECORDS, Source, assigned_users, claims_from, device_from,
-    imported_key_of, is_version_3, key_record, newest_key_record, referenced_key,
-    related_to_users_of, restrictions, setting_from, summary_of, trusted_user_domains_from,
-    users_and_removals,
+    BootLayout, DeviceCache, SCAN_RECORDS, Source, claims_from, device_from, imported_key_of,
+    is_version_3, key_record, newest_key_record, referenced_key, related_to_users_of, restrictions,
+    setting_from, summary_of, trusted_user_domains_from, users_and_removals, users_of_assigned_key,
 };
-use crate::records::{Claim, Device, DeviceUser, DeviceUsers, KeyRecord, KeyRef};
+use crate::records::{Claim, Device, DeviceUser, DeviceUsers, KeyRecord, KeyRef, RemovedUsers};
 use crate::{Account, KeySummary, StateMeta, Store, StoreError};
 
 /// Maximum number of devices whose keys self-service lists for one user account.
@@ -202,24 +201,37 @@ impl<'a> SelfServiceUser<'a> {
         source: &impl Source,
         key: &KeyRecord,
     ) -> Result<Option<&'a User>, StoreError> {
-        if key.is_imported() {
-            return Ok(self.first_account(&assigned_users(source, key)?));
+        let (mut claims, removals) = if key.is_imported() {
+            users_of_assigned_key(source, key)?
+        } else {
+            users_under(source, key.device, &related_to_users_of(source, key)?)?
+        };
+        if !is_version_3(source)?
+            && let Some(index) = self.last_removal(&removals)
+        {
+            claims.users.remove_until(index);
         }
 
-        let (mut claims, removals) =
-            users_under(source, key.device, &related_to_users_of(source, key)?)?;
-
-        // A reported user has no SID, so only the login shows that a removed account was renamed.
-        let own_removals = removals
-            .entries
-            .iter()
-            .filter(|removal| !removal.sid.is_empty() && self.sid == Some(removal.sid.as_str()));
-        if let Some(index) = own_removals.map(|removal| removal.index).max() {
-            for entry in &mut claims.users.entries {
-                entry.is_removed |= entry.assigned_index <= Some(index);
-            }
+        if key.is_imported() {
+            return Ok(self.first_account(&claims.users.accounts_with_key(key.at.protector)));
         }
         self.entitled_account(source, &claims.users, key.position.index)
+    }
+
+    /// Returns the log index of the last removal of a person who has logged in with Active Directory.
+    ///
+    /// After a renaming, only the login has both the SID and the new name. A reported user has no
+    /// SID, and neither has a removal that was made while the directory was down.
+    fn last_removal(&self, removals: &RemovedUsers) -> Option<u64> {
+        let sid = self.sid?;
+        let has_name = |user| {
+            self.accounts.iter().any(|account| self.domains.may_be_same_person(user, account))
+        };
+        let own_removals = removals.entries.iter().filter(|removal| match removal.sid.as_str() {
+            "" => has_name(&removal.user),
+            removed => removed == sid,
+        });
+        own_removals.map(|removal| removal.index).max()
     }
 
     /// Returns the first of the person's accounts that `self_service.users` selects on a device, for

@@ -40,6 +40,18 @@ fn finish(rig: &mut Rig) {
     assert_eq!(rig.machine.meta().versions(), NEXT.into());
 }
 
+impl Rig {
+    /// Returns the rig after an upgrade to the newest version. Unlike the steps of
+    /// [`Rig::migrated`], these are log entries, which the recording of a release contains.
+    pub(in crate::tests) fn upgraded(mut self) -> Self {
+        self.accept(operator(ROOT), RaiseVersion(StateVersion::NEWEST));
+        while self.machine.meta().migration.is_some() {
+            self.accept(node(1), ContinueMigration);
+        }
+        self
+    }
+}
+
 /// Returns all records except the metadata, which has the log position.
 fn records(rig: &Rig) -> Vec<(Table, Record)> {
     rig.store().records().into_iter().filter(|(table, _)| *table != Table::Meta).collect()

@@ -190,6 +190,28 @@ fn lost_computer_keeps_its_user_until_it_is_found() {
 }
 
 #[test]
+fn evidence_names_the_users_who_lost_a_key_before_the_computer_was_marked() {
+    let users = |rig: &Rig| {
+        let evidence = query::device_evidence(rig.store(), record(1)).unwrap().unwrap();
+        let [key] = evidence.stored_keys.try_into().unwrap();
+        (key.users, key.former_users)
+    };
+    let mut removed = rig();
+    import(&mut removed, vec![ImportedKey { user: Some(user("ann")), ..key_of(1, 1, 1) }]);
+    sync(&mut removed, &["ann"]);
+    confirm(&mut removed, "ann", 1);
+    assert_eq!(users(&removed), (vec![user("ann")], Vec::new()));
+
+    let mut dropped = removed.fork();
+    sync(&mut dropped, &[]);
+    removed.enact(remove(record(1), "ann"));
+    for mut rig in [dropped, removed] {
+        rig.enact(mark(record(1), Transition::MarkLost));
+        assert_eq!(users(&rig), (Vec::new(), vec![user("ann")]));
+    }
+}
+
+#[test]
 fn no_row_changes_the_users_of_a_lost_computer() {
     let mut rig = rig();
     add_key(&mut rig, 1, 1);
@@ -320,7 +342,7 @@ fn assignment_replaces_the_imported_user_only_for_its_volume_and_only_while_it_l
         import(&mut rig, vec![owned(1), owned(2)]);
         rig.enact(assign(record(1), "ann", 2));
 
-        let mut rig = rig.fork().migrated();
+        let mut rig = rig.upgraded();
         assert_eq!([1, 2].map(|key| summary(&rig, key).users), [[user("olga")], [user("ann")]]);
         assert_eq!(record_users(&rig), [user("ann"), user("olga")]);
 
@@ -391,6 +413,24 @@ fn renaming_an_account_does_not_undo_its_removal_from_any_holder() {
         rig.enact(CommandBody::AssignUser(undo));
         assert_eq!(keys_of_login(&rig, "anna", SID), 1, "{holder} {sid}");
     }
+}
+
+#[test]
+fn removal_by_a_new_name_holds_although_the_directory_gave_no_sid() {
+    const SID: &str = "S-1-5-21-1";
+    let mut rig = rig();
+    add_key(&mut rig, 1, 1);
+    rig.enact(confirmation("ann", SID));
+    rig.enact(remove(record(1), "bob"));
+    assert_eq!(keys_of_login(&rig, "anna", SID), 1);
+
+    rig.enact(remove(record(1), "anna"));
+    assert_eq!(keys_of_login(&rig, "anna", SID), 0);
+
+    let key = Some(protector(1));
+    let undo = UserChange { device: record(1), user: user("anna"), sid: name(SID), key };
+    rig.enact(CommandBody::AssignUser(undo));
+    assert_eq!(keys_of_login(&rig, "anna", SID), 1);
 }
 
 #[test]

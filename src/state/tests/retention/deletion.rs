@@ -633,7 +633,7 @@ fn an_upgrade_cancels_only_the_deletions_that_would_remove_a_key_from_after_the_
             rig.enact(delete(number));
         }
 
-        let mut rig = rig.migrated();
+        let mut rig = rig.upgraded();
         wait(&mut rig, 30);
         for number in [1, 3] {
             step(&mut rig, AdvanceDeletion(device(number)));

@@ -83,7 +83,7 @@ fn upgrade_reports_a_device_that_is_beyond_the_limit_and_ends_the_assumption() {
     rig.enact(lose(imported(199)));
     assert!(needs_approval(&mut rig, 101));
 
-    let mut rig = rig.migrated();
+    let mut rig = rig.upgraded();
     assert_eq!(beyond_limit(&rig), [device(2)]);
     assert!(!needs_approval(&mut rig, 101));
 }

@@ -203,7 +203,7 @@ fn upgrade_ends_the_inheritance_through_a_vendors_default_uuid_unless_it_restric
         if is_lost_before {
             rig.enact(mark(1, Transition::MarkLost));
         }
-        let mut rig = rig.migrated();
+        let mut rig = rig.upgraded();
         rig.run(operator(ROOT), mark(1, Transition::MarkLost));
         assert_eq!(needs_approval(&mut rig, 2), is_lost_before);
     }

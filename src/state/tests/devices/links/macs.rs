@@ -78,6 +78,9 @@ fn key_that_two_macs_list_has_the_restrictions_of_both() {
     import(&mut rig, second);
     rig.accept(operator(MIA), CommandBody::ImportHolders { holders: vec![holder] });
 
+    let (found, _) = rig.find(FindQuery::Term(term("C02B")));
+    assert!(found.iter().map(|key| key.protector).eq([protector(2)]), "{found:?}");
+
     rig.enact(lose(DeviceId::of_mac("C02B")));
     assert!(is_lost(&mut rig, 1));
 }

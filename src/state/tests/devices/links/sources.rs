@@ -44,6 +44,56 @@ fn computer_that_lists_a_key_restricts_the_keys_of_that_disk_and_no_others() {
 }
 
 #[test]
+fn search_for_a_listing_computer_finds_the_key_within_its_scope_until_the_claim_ends() {
+    let new = DeviceId::of_name("new");
+    let found = |rig: &mut Rig, requester: &str, query: FindQuery| match rig
+        .accept(operator(requester), CommandBody::FindKeys(query))
+    {
+        Accepted::Found { keys, .. } => Vec::from_iter(keys.iter().map(|key| key.protector)),
+        other => panic!("{other:?}"),
+    };
+    let mut rig = with_moved_disk();
+    for query in [FindQuery::Term(term("new")), FindQuery::Device(new)] {
+        assert_eq!(found(&mut rig, HUGO, query), [protector(9)]);
+    }
+
+    report(&mut rig, 2, vec![data_disk(5, &[7])]);
+    let mut reporter = rig.fork();
+    reporter.enact(add_to_group(2, "berlin"));
+    reporter.enact(CommandBody::MergeDevice { old: new, new: device(2), automatic: false });
+    reporter.enact(grant_for("bea", Role::HelpDesk, &["berlin"]));
+    assert_eq!(found(&mut reporter, HUGO, FindQuery::Device(device(2))), [protector(9)]);
+    assert_eq!(found(&mut reporter, "bea", FindQuery::Device(device(2))), []);
+
+    rig.enact(CommandBody::EndClaim { claimant: new, device: None });
+    assert_eq!(found(&mut rig, HUGO, FindQuery::Device(new)), []);
+}
+
+#[test]
+fn listing_of_another_password_under_the_id_does_not_offer_the_imported_key() {
+    let mut rig = Rig::ready();
+    import(&mut rig, key_named("old", 9));
+    rig.escrow(escrow_of(1, 1, 9, 0, 1));
+    let escrowed = KeyRef { protector: protector(9), version: KeyVersion::new(1) };
+    let holders = vec![key_named("new", 9).holder_of(escrowed)];
+    rig.accept(operator(MIA), CommandBody::ImportHolders { holders });
+
+    assert_eq!(rig.find(FindQuery::Device(DeviceId::of_name("new"))), (Vec::new(), false));
+}
+
+#[test]
+fn search_for_a_computer_that_lists_too_many_keys_is_truncated() {
+    let mut rig = Rig::ready();
+    for number in 1..=u8::try_from(limits::MAX_REPLY_KEYS + 1).unwrap() {
+        import(&mut rig, key_named(&format!("old-{number}"), number));
+        add_holder(&mut rig, &key_named("new", number));
+    }
+
+    let (keys, is_truncated) = rig.find(FindQuery::Term(term("new")));
+    assert_eq!((keys.len(), is_truncated), (limits::MAX_REPLY_KEYS, true));
+}
+
+#[test]
 fn agent_with_the_name_of_the_listing_computer_restricts_the_key() {
     let mut rig = Rig::ready();
     import(&mut rig, key_named("old", 9));
@@ -114,7 +164,7 @@ fn name_connects_imports_of_two_dns_domains_only_if_it_restricted_before_the_upg
         if is_lost_before {
             rig.enact(lost.clone());
         }
-        let mut rig = rig.migrated();
+        let mut rig = rig.upgraded();
         rig.run(operator(ROOT), lost);
         assert_eq!([2, 3].map(|p| needs_approval(&mut rig, p)), [is_lost_before, true]);
     }
