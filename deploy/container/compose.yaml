@@ -4,7 +4,7 @@
 # to this file. It also explains how to publish port 7406 for network unlock.
 name: keys
 x-server: &server
-  image: holdfast:0.4.0-dev
+  image: holdfast:0.4.0
   restart: always
   stop_grace_period: 30s
   read_only: true

@@ -34,7 +34,7 @@ items:
             seccompProfile: {type: RuntimeDefault}
           containers: &containers
             - name: holdfast
-              image: holdfast:0.4.0-dev
+              image: holdfast:0.4.0
               env: [{name: HOLDFAST_PORTAL_LISTEN, value: "[::]:7404"}]
               resources: {requests: {cpu: 500m, memory: 512Mi}}
               securityContext:
