@@ -155,6 +155,15 @@ impl SearchPage {
         self.keys.iter().filter(|key| self.owner_of(key) == device.device_id).cloned().collect()
     }
 
+    /// Returns true if a key that is shown under a device is stored under another computer, whose
+    /// name and users the key's page then shows.
+    fn has_keys_of_another_name(&self, device: &FoundDevice) -> bool {
+        self.keys_of(device).iter().any(|key| {
+            key.device_id != device.device_id
+                && !key.host_name.eq_ignore_ascii_case(&device.host_name)
+        })
+    }
+
     fn is_owner(&self, id: &str) -> bool {
         self.exact.iter().any(|device| device.device_id == id)
             && self.devices.iter().any(|device| device.device_id == id)

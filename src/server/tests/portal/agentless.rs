@@ -211,6 +211,19 @@ async fn list_shows_the_directory_and_retires_the_scrapped_computers() {
 }
 
 #[tokio::test]
+async fn search_by_a_second_computer_names_the_one_that_stores_the_key() {
+    let fleet = Fleet::start().await;
+    fleet.import(2, 1).await;
+    let mut desk = fleet.portal.logged_in("hugo", &["advanced-help-desk"]).await;
+
+    for (computer, names) in [(1, &[1][..]), (2, &[2, 1])] {
+        let page = desk.get(&format!("/?q=ws-{computer}")).await;
+        page.shows(&format!("/keys/{}", key(1)));
+        assert_eq!(listed(&page), names);
+    }
+}
+
+#[tokio::test]
 async fn only_the_selected_keys_are_recorded_as_replaced() {
     let fleet = Fleet::start().await;
     fleet.import(1, 11).await;
