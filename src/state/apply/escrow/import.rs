@@ -14,11 +14,11 @@ use holdfast_core::domain::{
 use crate::apply::devices::groups::check_group_limit;
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{
-    SCAN_RECORDS, groups_from, imports_from, is_version_3, key_record, keys_with_id,
+    SCAN_RECORDS, groups_from, imports_from, is_version_3, key_record, keys_with_id, name_history,
     referenced_key, setting_from, users_and_removals,
 };
 use crate::records::{
-    Claim, Device, KeyRecord, KeyRef, SourceVolume, dns_domain, keys, moves_imports,
+    Claim, Device, KeyRecord, KeyRef, NameReuse, SourceVolume, dns_domain, keys, moves_imports,
 };
 use crate::{Accepted, ImportedKey, Rejection, StoreError, Table, codec};
 
@@ -156,7 +156,17 @@ impl Batch<'_> {
     /// record and the other records of its machine find each other's keys.
     pub(in crate::apply) fn index_origins(&mut self, key: &KeyRecord) -> Result<(), StoreError> {
         let id = key.imported_as().unwrap_or(key.device);
-        let mut origins: BTreeSet<_> = key.host_names().filter_map(Claim::import_of_name).collect();
+        let mut origins = BTreeSet::from_iter(Claim::import_of_name(&key.host_name));
+        for name in key.former_host_names.iter().filter_map(Claim::host_name) {
+            // The record would count as the later machine of a name that has since been reused.
+            let reuses = name_history(&self.txn, name)?.reuses;
+            let is_passed_on = |reuse: &NameReuse| {
+                !reuse.earlier.contains(&id) && !reuse.earlier.is_disjoint(&key.former_devices)
+            };
+            if !reuses.iter().any(is_passed_on) {
+                origins.insert(name.import_of_claimed_name());
+            }
+        }
         origins.extend(key.former_devices.iter().copied().map(Claim::import_of_device));
 
         let mut volumes = key.volumes();

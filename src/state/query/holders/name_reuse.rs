@@ -55,16 +55,24 @@ pub(crate) fn route_import(
 
     let is_of_earlier_machine = sides.iter().any(|(reuse, _)| reuse.earlier.contains(&current));
     let fits =
-        sides.iter().all(|(reuse, is_earlier)| reuse.earlier.contains(&current) == *is_earlier);
+        |id| sides.iter().all(|(reuse, is_earlier)| reuse.earlier.contains(&id) == *is_earlier);
     // A machine that was renamed to the reused name can have keys from before the reuse.
     let brings_old_keys = !is_of_earlier_machine
         && source.device(current)?.is_some_and(|record| record.renamed_with.is_some());
 
     let record = if !is_stored && !is_of_earlier_machine {
         current
-    } else if !fits && !brings_old_keys && is_name_only(stated, host_name) {
+    } else if !fits(current) && !brings_old_keys && is_name_only(stated, host_name) {
         let reuses = sides.iter().filter(|(_, is_earlier)| !is_earlier).count();
-        record_of_machine(source, stated, host_name, reuses)?
+        // A machine whose first key arrived before its reuse was declared has a lower number.
+        let mut record = record_of_machine(source, stated, host_name, reuses)?;
+        for number in 1..=reuses {
+            let id = record_of_machine(source, stated, host_name, number)?;
+            if fits(id) && source.device(id)?.is_some() {
+                record = id;
+            }
+        }
+        record
     } else {
         return Ok(unchanged);
     };

@@ -1,6 +1,6 @@
 //! Tests of a host name that passes from a lost machine to its replacement.
 
-use super::holders::{data_disk, ended_claims, evidence, import, key_named, lose};
+use super::holders::{correct, data_disk, ended_claims, evidence, import, key_named, lose};
 use super::*;
 
 /// This is also the name of device 1.
@@ -58,6 +58,39 @@ fn replacement_is_free_for_good_and_the_lost_machine_stays_restricted() {
         assert_eq!(evidence(&rig, stolen()).disclosures.len(), 0);
         assert_eq!(rig.agree(reuse(stolen())), Accepted::Done { changed: false });
     }
+}
+
+#[test]
+fn correction_of_the_lost_machines_key_does_not_connect_its_replacement() {
+    let mut rig = with_theft();
+    import_new(&mut rig, 2, Some(volume(2)));
+    rig.enact(reuse(stolen()));
+    import(&mut rig, key_named("other", 3));
+    rig.enact(lose(DeviceId::of_name("other")));
+
+    correct(&mut rig, &ImportedKey { created: at(0), ..key_named("other", 9) });
+    assert_eq!([2, 9].map(|p| needs_approval(&mut rig, p)), [false, true]);
+
+    let transition = Transition::MarkFound;
+    let found = StateChange { device: record_of(&rig, 3), transition, reason: name("case 7") };
+    rig.enact(CommandBody::ChangeDeviceState(found));
+    assert!(needs_approval(&mut rig, 9), "the correction may be wrong");
+}
+
+#[test]
+fn third_machine_keeps_one_record_if_the_second_had_an_agent() {
+    let mut rig = with_theft();
+    rig.enact(reuse(stolen()));
+    rig.now += DAY_MS;
+    report(&mut rig, 1, Vec::new());
+    rig.now += DAY_MS;
+    rig.enact(lose(device(1)));
+
+    import_new(&mut rig, 2, Some(volume(2)));
+    rig.enact(reuse(device(1)));
+    import_new(&mut rig, 3, Some(volume(2)));
+    assert_eq!(record_of(&rig, 2), record_of(&rig, 3));
+    assert_eq!([2, 3, 9].map(|p| needs_approval(&mut rig, p)), [false, false, true]);
 }
 
 #[test]
