@@ -115,9 +115,12 @@ SOAK = [
     Check(
         "models",
         60,
-        f"{DEBUG_BUILD} PROPTEST_CASES=2048 cargo test --locked -p holdfast-state --lib property::",
+        # An optimised build runs the sequences many times faster.
+        """CARGO_PROFILE_DEV_OPT_LEVEL=1 PROPTEST_CASES=2048 cargo test --locked --target-dir target/models \\
+            -p holdfast-state --lib -- property:: model:: links::disks:: links::held_keys:: key_access:: \\
+            one_administrator:: controls::clock:: retention::erasure::
+        """,
         evidence=r"^test result: ok. ([1-9]\d* passed)",
-        needs=(debug,),
     ),
     Check("fuzz", 240, "fuzz/run 60", evidence=r"^\d+ targets, .*", needs=(tools,)),
     Check(
