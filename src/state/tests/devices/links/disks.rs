@@ -85,8 +85,6 @@ struct Computer {
     is_lost: bool,
     /// Whether any record of the machine has ever been restricted.
     was_restricted: bool,
-    /// Whether an imported record, which may have another machine's keys, was merged into this one.
-    has_merged: bool,
     /// A number that all machines have that are connected in any way.
     component: u8,
 }
@@ -296,8 +294,7 @@ impl World {
                 if self.is_free_import(old) {
                     let merge =
                         CommandBody::MergeDevice { old, new: device(record), automatic: true };
-                    let is_merged = self.rig.run(operator(ROOT), merge).outcome.is_ok();
-                    self.machines.get_mut(&machine).unwrap().has_merged |= is_merged;
+                    self.rig.run(operator(ROOT), merge);
                 }
             }
             (Event::Reinstall, Some(record)) => {
@@ -343,11 +340,12 @@ impl World {
         // Version 3 does not notice that a directory lists a stored key under another computer.
         let is_noticed = computer.agent.is_some() || self.is_current();
 
-        // A disk that was once stated or merged under a reused name stays the earlier machine's.
-        let namesakes = || self.machines.values().filter(|other| other.name == computer.name);
-        let is_misnamed = self.misnamed.iter().any(|(name, _)| *name == computer.name)
-            || namesakes().any(|other| other.has_merged);
-        let is_ambiguous = namesakes().count() > 1 && computer.agent.is_none() && is_misnamed;
+        // A disk that was once stated under a reused name stays the earlier machine's.
+        let is_reused =
+            self.machines.values().filter(|other| other.name == computer.name).count() > 1;
+        let is_ambiguous = is_reused
+            && computer.agent.is_none()
+            && self.misnamed.iter().any(|(name, _)| *name == computer.name);
         if is_noticed && !is_ambiguous && self.has_ids(disk) && !computer.is_lost {
             let moved = self.disks.get_mut(&disk).unwrap();
             (moved.machine, moved.since) = (target, at(self.rig.now));
