@@ -27,13 +27,13 @@ use crate::storage::wal::MAX_ENTRY_BYTES;
 
 /// The value that stands for an absent node id in peer messages.
 const NO_NODE: u64 = 0;
-/// A learner within this many entries of the leader's last one counts as caught up.
+/// A learner that lacks more than this many entries of the leader's log has not caught up.
 const MAX_PROMOTION_LAG: u64 = 1000;
 /// Timeout for a membership change, which transfers no state.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time in which a learner must store all entries that existed when its promotion was requested.
-/// This bounds how long writes can wait for the new voter. Callers wait for the bulk of the state
-/// before they request the promotion.
+/// Time in which a learner must reach the leader's progress at the request of its promotion. This
+/// bounds how long requests can wait for the new voter, also as a leader. Callers wait for the bulk
+/// of the state before they request the promotion.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between checks of a learner's progress while a promotion waits for it to catch up.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -57,6 +57,13 @@ pub(crate) enum Change {
     Transfer(Option<NodeId>),
     /// Records new addresses for a member.
     Relocate(Member),
+}
+
+/// The last log indexes that a node has stored and applied.
+#[derive(Clone, Copy)]
+struct Progress {
+    stored: u64,
+    applied: u64,
 }
 
 /// The result of a membership change or leadership transfer.
@@ -250,7 +257,10 @@ impl LeaderLink {
     async fn wait_for_catch_up(&self, id: NodeId) -> Result<(), RaftError> {
         let mut metrics_watch = self.raft.watch_metrics();
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        let required = self.raft.current_metrics().last_log_index.unwrap_or(0);
+        let required = Progress {
+            stored: self.raft.current_metrics().last_log_index.unwrap_or(0),
+            applied: self.applied.meta().position.map_or(0, |position| position.index),
+        };
 
         while let Some(reason) = self.find_promotion_blocker(id, required).await? {
             if Instant::now() >= deadline {
@@ -266,12 +276,12 @@ impl LeaderLink {
     /// Returns the reason why a learner must not be promoted yet, if any. A learner that has the
     /// log but is still busy applying it responds late, and commits might have to wait for it.
     ///
-    /// The learner must have the log up to the index `required`. A limit on the number of missing
-    /// entries is not enough, because each entry of an import can take seconds on a slow link.
+    /// The learner must have made the progress `required`. A limit on the number of missing entries
+    /// is not enough, because a single entry can take long to send or to apply.
     async fn find_promotion_blocker(
         &self,
         id: NodeId,
-        required: u64,
+        required: Progress,
     ) -> Result<Option<String>, RaftError> {
         let (member, matched) = self.matched_index(id)?;
         let Some(matched) = matched else {
@@ -280,15 +290,14 @@ impl LeaderLink {
 
         let entries =
             self.raft.current_metrics().last_log_index.unwrap_or(0).saturating_sub(matched);
-        if matched < required || entries > MAX_PROMOTION_LAG {
+        if matched < required.stored || entries > MAX_PROMOTION_LAG {
             return Ok(Some(format!("is {entries} entries behind")));
         }
 
-        let own_index = self.applied.meta().position.map_or(0, |position| position.index);
         Ok(match super::health::status::query(&self.peers, &member).await {
             Ok(report) => {
-                let unapplied = own_index.saturating_sub(report.applied_index);
-                (unapplied > MAX_PROMOTION_LAG).then(|| format!("has {unapplied} entries to apply"))
+                let unapplied = required.applied.saturating_sub(report.applied_index);
+                (unapplied > 0).then(|| format!("has {unapplied} entries to apply"))
             }
             Err(reason) => Some(format!("did not report its progress ({reason})")),
         })
