@@ -108,12 +108,13 @@ impl StoredKeyFacts {
         }
     }
 
-    /// Returns the facts about an imported key of `record`.
+    /// Returns the facts about an imported key of `device`.
     fn with_users(
         source: &impl Source,
-        record: &ImportedRecord,
+        device: &Device,
         key: &KeyRecord,
     ) -> Result<Self, StoreError> {
+        let record = ImportedRecord::for_key(source, key, device)?;
         let (mut former_users, mut users): (Vec<_>, Vec<_>) =
             key.users.iter().cloned().partition(|user| record.is_former_user(user));
         users.extend(assigned_users(source, key)?.into_iter().map(|account| account.user));
@@ -247,10 +248,8 @@ pub fn device_evidence(
     let cache = &DeviceCache::new(store);
     for record in &merged {
         let own_keys = all_keys_of(store, record, usize::MAX)?;
-        if let Some(imported) = ImportedRecord::read(cache, record.id)? {
-            for key in own_keys.iter().filter(|key| key.imported_as().is_some()) {
-                stored_keys.push(StoredKeyFacts::with_users(cache, &imported, key)?);
-            }
+        for key in own_keys.iter().filter(|key| key.imported_as().is_some()) {
+            stored_keys.push(StoredKeyFacts::with_users(cache, record, key)?);
         }
         keys.extend(own_keys);
         deleted_keys.extend(claimed_ids(store, Table::DeletedKeys, record, usize::MAX)?);

@@ -79,7 +79,11 @@ impl ImportedRecord {
     }
 
     /// Reads the record of a key, with the removals from all holders of that key.
-    fn for_key(source: &impl Source, key: &KeyRecord, device: &Device) -> Result<Self, StoreError> {
+    pub(in crate::query) fn for_key(
+        source: &impl Source,
+        key: &KeyRecord,
+        device: &Device,
+    ) -> Result<Self, StoreError> {
         Self::new(source, device, users_of_imported_key(source, key)?)
     }
 

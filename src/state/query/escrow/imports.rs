@@ -1,9 +1,12 @@
 //! Queries of keys imported from other systems.
 
+use std::collections::BTreeSet;
+
 use holdfast_core::domain::limits::MAX_RELATED_DEVICES;
 use holdfast_core::domain::{DeviceId, DeviceScope, KeyVersion, ProtectorId, Text, VolumeId};
 
 use crate::bounds::MAX_EXAMINED_LINKS;
+use crate::query::holders::name_reuse::earlier_records;
 use crate::query::{
     DeviceCache, SCAN_RECORDS, Source, claimants, deleted_key_from, device_from, has_claim,
     is_in_scope, is_version_3, key_record, key_successor, name_history, newest_key_record,
@@ -12,7 +15,7 @@ use crate::query::{
 use crate::records::{
     Claim, Device, KeyRecord, KeyRef, Syncs, dns_domain, keys, may_share_domain, moves_imports,
 };
-use crate::{ImportedHolder, Store, StoreError, SyncStatus, Table};
+use crate::{ImportedHolder, StateMeta, Store, StoreError, SyncStatus, Table};
 
 /// Returns at most `limit` ids of a device's imported keys in id order, starting after `after_key`
 /// if given.
@@ -144,15 +147,19 @@ pub fn missing_imports(
     let source = &DeviceCache::new(store);
     let host_names = if is_version_3(source)? { &[] } else { host_names };
 
+    // The dates of the listings are not known yet, so each may be of a name's present machine.
+    let now = StateMeta::load(store)?.time;
+
     let mut missing = MissingImports::default();
     for (position, &id) in ids.iter().enumerate() {
         let imported = key_record(store, id, KeyVersion::IMPORTED)?;
         let is_imported = imported.is_some();
         let stored = if is_imported { imported } else { newest_key_record(store, id)? };
-        if let Some((key, name)) = stored.as_ref().zip(host_names.get(position))
-            && !is_held_under_name(source, key, name)?
-        {
-            missing.unlisted.push(position);
+        if let Some((key, name)) = stored.as_ref().zip(host_names.get(position)) {
+            let earlier = earlier_records(source, DeviceId::of_name(name.as_str()), name, now)?;
+            if !is_held_under_name(source, key, name, &earlier)? {
+                missing.unlisted.push(position);
+            }
         }
 
         // Anybody can create an envelope, so it must not hide the source's key with its id.
@@ -189,19 +196,28 @@ pub(crate) fn is_held_by(
     key: &KeyRecord,
     holder: &ImportedHolder,
 ) -> Result<bool, StoreError> {
-    if !key.is_of_mac() {
-        return is_held_under_name(source, key, &holder.host_name);
+    if key.is_of_mac() {
+        return Ok(key.imported_as() == Some(holder.device)
+            || has_claim(source, holder.device, Claim::key(key.at.protector))?);
     }
-    Ok(key.imported_as() == Some(holder.device)
-        || has_claim(source, holder.device, Claim::key(key.at.protector))?)
+
+    // Only a listing that is newer than the key shows that its disk has moved to a later machine.
+    let earlier = if holder.created > key.escrowed_at {
+        earlier_records(source, holder.device, &holder.host_name, holder.created)?
+    } else {
+        BTreeSet::new()
+    };
+    is_held_under_name(source, key, &holder.host_name, &earlier)
 }
 
 /// Returns true if a key is stored under a host name, or an import has listed it there. What other
-/// agents report does not count, because their claims may be false.
+/// agents report does not count, because their claims may be false. Nor do the `earlier` records,
+/// whose machines have passed the name on.
 fn is_held_under_name(
     source: &impl Source,
     key: &KeyRecord,
     name: &Text,
+    earlier: &BTreeSet<DeviceId>,
 ) -> Result<bool, StoreError> {
     // Entra's id of a computer takes the place of a name that is not known.
     let Some(claim) = Claim::host_name(name) else { return Ok(true) };
@@ -214,14 +230,15 @@ fn is_held_under_name(
         Claim::host_name(other) == Some(claim)
             && may_share_domain(domain.as_str(), dns_domain(other).as_str())
     };
-    if key.host_names().any(is_name)
-        || source.device(key.device)?.is_some_and(|record| is_name(&record.host_name))
-    {
+    let is_stored_under_name = key.host_names().any(is_name)
+        || source.device(key.device)?.is_some_and(|record| is_name(&record.host_name));
+    if is_stored_under_name && !earlier.contains(&key.device) {
         return Ok(true);
     }
 
     for record in claimants(source, claim.import_of_claimed_name(), MAX_EXAMINED_LINKS)? {
-        if has_claim(source, record, Claim::key(key.at.protector))?
+        if !earlier.contains(&record)
+            && has_claim(source, record, Claim::key(key.at.protector))?
             && source
                 .device(record)?
                 .is_some_and(|record| may_share_domain(domain.as_str(), record.dns_domain.as_str()))

@@ -226,14 +226,24 @@ pub(crate) fn claimed_keys(
     Ok(claimed)
 }
 
+/// Which of a record's stored keys are candidates.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Selection {
+    /// A name connects only the keys that an operator has supplied.
+    Imported,
+    All,
+}
+
 /// The keys that a machine may restrict. Each record and each id is examined once.
 struct Candidates<'a, S> {
     source: &'a S,
     /// Maximum number of keys, and of examined records.
     limit: usize,
     keys: BTreeMap<KeyRef, KeyRecord>,
+    /// The number of keys that were read but not selected. They count towards the limit.
+    skipped: usize,
     /// The records whose stored keys have been added.
-    owners: BTreeSet<DeviceId>,
+    owners: BTreeMap<DeviceId, Selection>,
     /// The records for which all keys that they may hold directly have been added.
     machines: BTreeSet<DeviceId>,
     key_ids: BTreeSet<ProtectorId>,
@@ -246,7 +256,8 @@ impl<'a, S: Source> Candidates<'a, S> {
             source,
             limit,
             keys: BTreeMap::new(),
-            owners: BTreeSet::new(),
+            skipped: 0,
+            owners: BTreeMap::new(),
             machines: BTreeSet::new(),
             key_ids: BTreeSet::new(),
             crowded_ids: BTreeSet::new(),
@@ -254,7 +265,7 @@ impl<'a, S: Source> Candidates<'a, S> {
     }
 
     fn is_full(&self) -> bool {
-        self.keys.len() >= self.limit || self.owners.len() > self.limit
+        self.keys.len() + self.skipped >= self.limit || self.owners.len() > self.limit
     }
 
     /// Returns the records that have an id, or none if they are a crowd.
@@ -319,13 +330,15 @@ impl<'a, S: Source> Candidates<'a, S> {
         for name in name_claims(self.source, record)? {
             owners.extend(self.records_with(SharedId::Claim(name.import_of_claimed_name()))?);
         }
-        for name in record.host_names() {
-            owners.extend(self.records_with(SharedId::HostName(name.to_string()))?);
-        }
 
         self.add_claimed_by(record)?;
         for owner in owners {
-            self.add_keys_of(owner)?;
+            self.add_keys_of(owner, Selection::All)?;
+        }
+        for name in record.host_names() {
+            for namesake in self.records_with(SharedId::HostName(name.to_string()))? {
+                self.add_keys_of(namesake, Selection::Imported)?;
+            }
         }
         Ok(heirs)
     }
@@ -340,36 +353,43 @@ impl<'a, S: Source> Candidates<'a, S> {
             if record.id.is_name_derived()
                 && let Some(owner) = import.map(|key| key.device)
             {
-                self.add_stored_by(owner)?;
+                self.add_stored_by(owner, Selection::All)?;
             }
         }
         Ok(())
     }
 
     /// Adds the keys that are or were stored under a machine's records, or that its sources list.
-    fn add_keys_of(&mut self, owner: DeviceId) -> Result<(), StoreError> {
+    fn add_keys_of(&mut self, owner: DeviceId, selection: Selection) -> Result<(), StoreError> {
         for record in merge_family(self.source, owner)? {
-            if self.is_full() || !self.owners.insert(record.id) {
+            if self.is_full() || self.owners.get(&record.id) >= Some(&selection) {
                 continue;
             }
 
-            self.add_stored_by(record.id)?;
+            self.owners.insert(record.id, selection);
+            self.add_stored_by(record.id, selection)?;
             if record.id.is_name_derived() {
                 self.add_claimed_by(&record)?;
             }
             for target in self.records_with(SharedId::Claim(Claim::import_of_device(record.id)))? {
                 for member in merge_family(self.source, target)? {
-                    self.add_stored_by(member.id)?;
+                    self.add_stored_by(member.id, selection)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn add_stored_by(&mut self, id: DeviceId) -> Result<(), StoreError> {
+    fn add_stored_by(&mut self, id: DeviceId, selection: Selection) -> Result<(), StoreError> {
         let Some(record) = self.source.device(id)? else { return Ok(()) };
-        let stored = all_keys_of(self.source, &record, self.limit)?;
-        stored.iter().try_for_each(|key| self.add_copies_of(key.at.protector))
+        for key in all_keys_of(self.source, &record, self.limit)? {
+            if selection == Selection::All || key.is_imported() {
+                self.add_copies_of(key.at.protector)?;
+            } else {
+                self.skipped += 1;
+            }
+        }
+        Ok(())
     }
 
     fn add_copies_of(&mut self, id: ProtectorId) -> Result<(), StoreError> {

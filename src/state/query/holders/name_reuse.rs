@@ -90,6 +90,26 @@ fn may_follow(time: Timestamp, since: Timestamp) -> bool {
     time.plus_days(1) > since
 }
 
+/// Returns the records of the machines that had a name before a source listed a key under it at
+/// `time`. `stated` is the source's id of the computer.
+pub(in crate::query) fn earlier_records(
+    source: &impl Source,
+    stated: DeviceId,
+    host_name: &Text,
+    time: Timestamp,
+) -> Result<BTreeSet<DeviceId>, StoreError> {
+    let Some(name) = Claim::host_name(host_name) else { return Ok(BTreeSet::new()) };
+    let domain = dns_domain(host_name);
+    let is_stated_by_name = is_name_only(stated, host_name);
+
+    let reuses = name_history(source, name)?.reuses.into_iter().filter(|reuse| {
+        reuse.applies_in(&domain)
+            && reuse.since <= time
+            && (is_stated_by_name || !reuse.earlier.contains(&stated))
+    });
+    Ok(reuses.flat_map(|reuse| reuse.earlier).collect())
+}
+
 /// Returns true if a source identifies a computer by nothing but its name.
 fn is_name_only(record: DeviceId, host_name: &Text) -> bool {
     let name = host_name.as_str();

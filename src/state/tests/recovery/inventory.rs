@@ -212,6 +212,18 @@ fn evidence_names_the_users_who_lost_a_key_before_the_computer_was_marked() {
 }
 
 #[test]
+fn evidence_states_an_imported_user_as_former_after_a_removal_from_another_holder() {
+    let mut rig = rig();
+    import(&mut rig, vec![ImportedKey { user: Some(user("ann")), ..key_of(1, 1, 1) }]);
+    report_key(&mut rig, 7, 1);
+    rig.enact(remove(device(7), "ann"));
+
+    let evidence = query::device_evidence(rig.store(), record(1)).unwrap().unwrap();
+    let [key] = evidence.stored_keys.try_into().unwrap();
+    assert_eq!((key.users, key.former_users), (Vec::new(), vec![user("ann")]));
+}
+
+#[test]
 fn no_row_changes_the_users_of_a_lost_computer() {
     let mut rig = rig();
     add_key(&mut rig, 1, 1);

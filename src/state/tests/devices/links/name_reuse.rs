@@ -1,6 +1,7 @@
 //! Tests of a host name that passes from a lost machine to its replacement.
 
 use super::holders::{correct, data_disk, ended_claims, evidence, import, key_named, lose};
+use super::sources::add_holder;
 use super::*;
 
 /// This is also the name of device 1.
@@ -187,6 +188,46 @@ fn earlier_time_corrects_the_reuse_and_keeps_a_disclosure_in_the_evidence() {
     rig.enact(since(first_key_at + DAY_MS));
     assert_eq!([9, 2].map(|p| needs_approval(&mut rig, p)), [true, false]);
     assert_eq!(ended_claims(&rig, stolen()), 1);
+}
+
+#[test]
+fn replacement_holds_a_key_of_the_earlier_machine_once_a_source_lists_it_anew() {
+    let mut rig = with_theft();
+    import_new(&mut rig, 2, Some(volume(2)));
+    rig.enact(reuse(stolen()));
+    let replacement = record_of(&rig, 2);
+
+    let unlisted = |rig: &Rig| {
+        let (ids, names) = ([2, 9].map(protector), [NAME; 2].map(name));
+        query::missing_imports(rig.store(), &ids, &names).unwrap().unlisted
+    };
+    let held = |rig: &Rig| query::held_key_ids(rig.store(), replacement).unwrap();
+    let old_listing = key_named(NAME, 9);
+    let new_listing = ImportedKey { created: at(rig.now), ..old_listing.clone() };
+    let of_own_id = ImportedKey { device: device(1), ..new_listing.clone() };
+
+    assert_eq!(add_holder(&mut rig, &old_listing), Accepted::Done { changed: false });
+    assert_eq!((unlisted(&rig), held(&rig)), (vec![1], Vec::new()));
+
+    for listing in [new_listing, of_own_id] {
+        let mut rig = rig.fork();
+        for changed in [true, false] {
+            assert_eq!(add_holder(&mut rig, &listing), Accepted::Done { changed });
+        }
+        assert_eq!((unlisted(&rig), held(&rig)), (Vec::new(), vec![protector(9)]));
+        assert_eq!([2, 9].map(|p| needs_approval(&mut rig, p)), [false, true]);
+    }
+}
+
+#[test]
+fn new_date_of_the_lost_machines_own_key_does_not_make_the_replacement_its_holder() {
+    let mut rig = with_theft();
+    import_new(&mut rig, 2, Some(volume(2)));
+    rig.enact(reuse(stolen()));
+    import_new(&mut rig, 7, Some(volume(9)));
+
+    let again = ImportedKey { created: at(rig.now), ..key_named(NAME, 7) };
+    assert_eq!(add_holder(&mut rig, &again), Accepted::Done { changed: false });
 }
 
 #[test]
