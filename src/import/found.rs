@@ -145,6 +145,7 @@ pub struct FoundKey {
     pub location: SourceLocation,
     pub computer: Computer,
     /// The other computers under which the sources list the key, each with the key's time there.
+    /// The key's own computer is among them for each further date that it has.
     pub other_computers: Vec<(Computer, Option<Timestamp>)>,
     /// The key protector id, or `None` if the source has none.
     pub protector: Option<ProtectorId>,

@@ -298,6 +298,9 @@ impl MergedImport {
                         kept: key.computer.clone(),
                         other: duplicate.computer,
                     });
+                } else if duplicate.created.is_some_and(|created| key.is_other_date(created)) {
+                    // The name may have passed to another machine between the two dates.
+                    key.other_computers.push((key.computer.clone(), duplicate.created));
                 }
             }
             distinct.push(key);
@@ -596,6 +599,14 @@ fn are_different(computer: &Computer, other: &Computer) -> bool {
 }
 
 impl FoundKey {
+    /// Returns true if no listing under the key's own computer is within a day of `time`. Sources
+    /// state only the day, or use another time zone.
+    fn is_other_date(&self, time: Timestamp) -> bool {
+        let own = self.other_computers.iter().filter(|(computer, _)| *computer == self.computer);
+        let mut dates = own.map(|(_, created)| *created).chain([self.created]).flatten();
+        dates.all(|date| date.min(time).plus_days(1) <= date.max(time))
+    }
+
     /// Fills in missing metadata from a duplicate of the same key.
     fn fill_from(&mut self, other: &mut Self) {
         self.package = self.package.take().or(other.package.take());

@@ -184,7 +184,7 @@ use holders::identifiers::{
     possible_volumes,
 };
 pub(super) use holders::identifiers::{claimed_ids, keys_with_id};
-pub(super) use holders::name_reuse::{plan_name_reuse, route_import, skip_renamed};
+pub(super) use holders::name_reuse::{plan_name_reuse, record_after_renaming, route_import};
 pub(super) use holders::names::name_history;
 use holders::origins::Origin;
 use holders::search::Search;

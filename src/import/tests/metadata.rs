@@ -90,6 +90,18 @@ fn second_computer_of_a_key_is_not_listed_as_without_a_key() {
 }
 
 #[test]
+fn each_further_day_of_a_key_is_listed_because_the_name_may_have_been_reused() {
+    let dates = ["2025-03-01 10:00", "2026-06-01 10:00", "2026-06-01 12:00", "2025-03-01 09:00"];
+    let rows = dates.map(|date| format!("PC-1,{ID},{KEY},{date}\n")).concat();
+    let result = imported(&[&format!("Computer,KeyId,Key,Created\n{rows}")]);
+
+    let [key] = &result.keys[..] else { panic!("{:?}", result.keys) };
+    let [(computer, created)] = &key.other_computers[..] else { panic!("{key:?}") };
+    assert!(*computer == key.computer && created.unwrap().plus_days(365) < key.created.unwrap());
+    assert!(result.shared.is_empty());
+}
+
+#[test]
 fn split_times_shortened_volume_ids_and_unnamed_mbam_columns_are_used() {
     let split =
         format!("Host;Date;Time;GMT;KeyId;Key\nPC1;2026-03-29;03:15:00;+02:00;{ID};{KEY}\n");

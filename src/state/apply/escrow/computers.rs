@@ -3,17 +3,13 @@
 //! Only the `objectGUID` shows that a computer was renamed. Its key ids do not, because a computer
 //! can write any id into the directory.
 
-use holdfast_core::domain::{
-    AuditAction, AuditCode, AuditOutcome, ComputerId, DeviceId, Right, Text,
-};
+use holdfast_core::domain::{AuditAction, AuditCode, AuditOutcome, ComputerId, Right, Text};
 
 use crate::apply::audit::fields::event;
 use crate::apply::{Batch, Context, RuleResult};
-use crate::query::{
-    computer_from, computers_named_from, is_version_3, records_named_from, skip_renamed,
-};
+use crate::query::{computer_from, computers_named_from, records_named_from};
 use crate::records::{Claim, Computer, Device, keys};
-use crate::{Accepted, Rejection, StoreError, Table, codec};
+use crate::{Accepted, Rejection, Table, codec};
 
 impl Batch<'_> {
     /// Stores and removes computers. Logons change them all day, and repeating a change is
@@ -86,27 +82,6 @@ impl Batch<'_> {
             self.record(context, AuditAction::Import, AuditOutcome::Ok, fields);
         }
         Ok(())
-    }
-
-    /// Returns the record for a computer whose id a source has derived from its name. It differs
-    /// from `stated` if a renaming has given that name to a record, or taken it from `stated`.
-    pub(super) fn record_after_renaming(
-        &mut self,
-        stated: DeviceId,
-        host_name: &Text,
-    ) -> Result<DeviceId, StoreError> {
-        if is_version_3(&self.txn)? || stated != DeviceId::of_name(host_name.as_str()) {
-            return Ok(stated);
-        }
-
-        let is_renamed_to = |record: &&Device| {
-            record.renamed_with.is_some() && is_same_name(&record.host_name, host_name)
-        };
-        if let Some(record) = records_named_from(&self.txn, host_name)?.iter().find(is_renamed_to) {
-            return Ok(record.id);
-        }
-
-        skip_renamed(&self.txn, stated, host_name)
     }
 }
 

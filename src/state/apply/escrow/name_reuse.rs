@@ -8,7 +8,9 @@ use holdfast_core::domain::{
 };
 
 use crate::apply::{Batch, Context, RuleResult};
-use crate::query::{all_keys_of, claims_from, name_history, plan_name_reuse, route_import};
+use crate::query::{
+    all_keys_of, claims_from, name_history, plan_name_reuse, record_after_renaming, route_import,
+};
 use crate::records::{Claim, KeyRecord, SourceVolume, keys};
 use crate::{Accepted, Rejection, StoreError, Table, codec};
 
@@ -98,7 +100,7 @@ impl Batch<'_> {
         time: Timestamp,
         volume: Option<VolumeId>,
     ) -> Result<DeviceId, StoreError> {
-        let current = self.record_after_renaming(stated, host_name)?;
+        let current = record_after_renaming(&self.txn, stated, host_name)?;
         let is_stored = self.device(current)?.is_some();
         let route = route_import(&self.txn, stated, (current, is_stored), host_name, time, volume)?;
         if let Some((name, history)) = route.history {

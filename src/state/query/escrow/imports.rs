@@ -1,12 +1,12 @@
 //! Queries of keys imported from other systems.
 
-use std::collections::BTreeSet;
-
 use holdfast_core::domain::limits::MAX_RELATED_DEVICES;
-use holdfast_core::domain::{DeviceId, DeviceScope, KeyVersion, ProtectorId, Text, VolumeId};
+use holdfast_core::domain::{
+    DeviceId, DeviceScope, KeyVersion, ProtectorId, Text, Timestamp, VolumeId,
+};
 
 use crate::bounds::MAX_EXAMINED_LINKS;
-use crate::query::holders::name_reuse::earlier_records;
+use crate::query::holders::name_reuse::ListedMachine;
 use crate::query::{
     DeviceCache, SCAN_RECORDS, Source, claimants, deleted_key_from, device_from, has_claim,
     is_in_scope, is_version_3, key_record, key_successor, name_history, newest_key_record,
@@ -155,11 +155,10 @@ pub fn missing_imports(
         let imported = key_record(store, id, KeyVersion::IMPORTED)?;
         let is_imported = imported.is_some();
         let stored = if is_imported { imported } else { newest_key_record(store, id)? };
-        if let Some((key, name)) = stored.as_ref().zip(host_names.get(position)) {
-            let earlier = earlier_records(source, DeviceId::of_name(name.as_str()), name, now)?;
-            if !is_held_under_name(source, key, name, &earlier)? {
-                missing.unlisted.push(position);
-            }
+        if let Some((key, name)) = stored.as_ref().zip(host_names.get(position))
+            && !is_held_under_name(source, key, DeviceId::of_name(name.as_str()), name, now)?
+        {
+            missing.unlisted.push(position);
         }
 
         // Anybody can create an envelope, so it must not hide the source's key with its id.
@@ -201,23 +200,18 @@ pub(crate) fn is_held_by(
             || has_claim(source, holder.device, Claim::key(key.at.protector))?);
     }
 
-    // Only a listing that is newer than the key shows that its disk has moved to a later machine.
-    let earlier = if holder.created > key.escrowed_at {
-        earlier_records(source, holder.device, &holder.host_name, holder.created)?
-    } else {
-        BTreeSet::new()
-    };
-    is_held_under_name(source, key, &holder.host_name, &earlier)
+    is_held_under_name(source, key, holder.device, &holder.host_name, holder.created)
 }
 
 /// Returns true if a key is stored under a host name, or an import has listed it there. What other
-/// agents report does not count, because their claims may be false. Nor do the `earlier` records,
-/// whose machines have passed the name on.
+/// agents report does not count, because their claims may be false. If the name was reused, the
+/// listing's computer `stated` and its `time` select the machine.
 fn is_held_under_name(
     source: &impl Source,
     key: &KeyRecord,
+    stated: DeviceId,
     name: &Text,
-    earlier: &BTreeSet<DeviceId>,
+    time: Timestamp,
 ) -> Result<bool, StoreError> {
     // Entra's id of a computer takes the place of a name that is not known.
     let Some(claim) = Claim::host_name(name) else { return Ok(true) };
@@ -225,6 +219,7 @@ fn is_held_under_name(
         return Ok(true);
     }
 
+    let machine = ListedMachine::of(source, key, stated, name, time)?;
     let domain = dns_domain(name);
     let is_name = |other: &Text| {
         Claim::host_name(other) == Some(claim)
@@ -232,12 +227,12 @@ fn is_held_under_name(
     };
     let is_stored_under_name = key.host_names().any(is_name)
         || source.device(key.device)?.is_some_and(|record| is_name(&record.host_name));
-    if is_stored_under_name && !earlier.contains(&key.device) {
+    if is_stored_under_name && machine.may_be(key.device) {
         return Ok(true);
     }
 
     for record in claimants(source, claim.import_of_claimed_name(), MAX_EXAMINED_LINKS)? {
-        if !earlier.contains(&record)
+        if machine.may_be(record)
             && has_claim(source, record, Claim::key(key.at.protector))?
             && source
                 .device(record)?

@@ -12,7 +12,8 @@ use super::claim_limit::has_claim;
 use super::names::{name_history, namesakes};
 use crate::bounds::MAX_EXAMINED_LINKS;
 use crate::query::{
-    Source, claimants, imports_from, is_cloned, merge_family, read_record, referenced_key,
+    Source, claimants, imports_from, is_cloned, is_version_3, merge_family, read_record,
+    records_named_from, referenced_key,
 };
 use crate::records::{
     Claim, Device, KeyRecord, KeyRef, NameHistory, NameReuse, dns_domain, is_label, keys,
@@ -90,24 +91,75 @@ fn may_follow(time: Timestamp, since: Timestamp) -> bool {
     time.plus_days(1) > since
 }
 
-/// Returns the records of the machines that had a name before a source listed a key under it at
-/// `time`. `stated` is the source's id of the computer.
-pub(in crate::query) fn earlier_records(
+/// The one of a name's machines under which a source lists a stored key.
+#[derive(Default)]
+pub(in crate::query) struct ListedMachine {
+    /// For each reuse that decides, its earlier records, and whether the machine is among them.
+    sides: Vec<(BTreeSet<DeviceId>, bool)>,
+}
+
+impl ListedMachine {
+    /// Finds the machine of a listing for the computer `stated` that is dated at `time`.
+    pub(in crate::query) fn of(
+        source: &impl Source,
+        key: &KeyRecord,
+        stated: DeviceId,
+        host_name: &Text,
+        time: Timestamp,
+    ) -> Result<Self, StoreError> {
+        let Some(name) = Claim::host_name(host_name) else { return Ok(Self::default()) };
+        let history = name_history(source, name)?;
+        if history.reuses.is_empty() || !time.is_set() {
+            return Ok(Self::default());
+        }
+
+        let current = record_after_renaming(source, stated, host_name)?;
+        let is_stored = source.device(current)?.is_some();
+        let route = route_import(source, stated, (current, is_stored), host_name, time, None)?;
+        let history = route.history.map_or(history, |(_, changed)| changed);
+
+        // A lost machine's own keys can have late dates, so only a date after the key's own shows
+        // that its disk has moved on. The date of an agent's key says nothing about its machine.
+        let is_new_listing = time > key.escrowed_at.min(arrival(source, key)?);
+        let decides = |is_earlier| if is_earlier { key.is_imported() } else { is_new_listing };
+
+        let domain = dns_domain(host_name);
+        let mut sides = Vec::new();
+        for reuse in history.reuses {
+            let is_earlier = reuse.earlier.contains(&route.record);
+            if reuse.applies_in(&domain) && decides(is_earlier) {
+                sides.push((reuse.earlier, is_earlier));
+            }
+        }
+        Ok(Self { sides })
+    }
+
+    /// Returns true if a record with the name may be this machine's.
+    pub(in crate::query) fn may_be(&self, record: DeviceId) -> bool {
+        self.sides.iter().all(|(earlier, is_earlier)| earlier.contains(&record) == *is_earlier)
+    }
+}
+
+/// Returns the record for a computer whose id a source has derived from its name. It differs
+/// from `stated` if a renaming has given that name to a record, or taken it from `stated`.
+pub(crate) fn record_after_renaming(
     source: &impl Source,
     stated: DeviceId,
     host_name: &Text,
-    time: Timestamp,
-) -> Result<BTreeSet<DeviceId>, StoreError> {
-    let Some(name) = Claim::host_name(host_name) else { return Ok(BTreeSet::new()) };
-    let domain = dns_domain(host_name);
-    let is_stated_by_name = is_name_only(stated, host_name);
+) -> Result<DeviceId, StoreError> {
+    if is_version_3(source)? || stated != DeviceId::of_name(host_name.as_str()) {
+        return Ok(stated);
+    }
 
-    let reuses = name_history(source, name)?.reuses.into_iter().filter(|reuse| {
-        reuse.applies_in(&domain)
-            && reuse.since <= time
-            && (is_stated_by_name || !reuse.earlier.contains(&stated))
-    });
-    Ok(reuses.flat_map(|reuse| reuse.earlier).collect())
+    let is_renamed_to = |record: &&Device| {
+        record.renamed_with.is_some()
+            && record.host_name.as_str().eq_ignore_ascii_case(host_name.as_str())
+    };
+    if let Some(record) = records_named_from(source, host_name)?.iter().find(is_renamed_to) {
+        return Ok(record.id);
+    }
+
+    skip_renamed(source, stated, host_name)
 }
 
 /// Returns true if a source identifies a computer by nothing but its name.
@@ -130,7 +182,7 @@ fn record_of_machine(
 
 /// Returns `id`, unless its record was renamed from `host_name`. The result is then the id for the
 /// next computer with that name.
-pub(crate) fn skip_renamed(
+fn skip_renamed(
     source: &impl Source,
     mut id: DeviceId,
     host_name: &Text,

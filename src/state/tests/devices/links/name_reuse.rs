@@ -192,9 +192,7 @@ fn earlier_time_corrects_the_reuse_and_keeps_a_disclosure_in_the_evidence() {
 
 #[test]
 fn replacement_holds_a_key_of_the_earlier_machine_once_a_source_lists_it_anew() {
-    let mut rig = with_theft();
-    import_new(&mut rig, 2, Some(volume(2)));
-    rig.enact(reuse(stolen()));
+    let mut rig = with_replacement();
     let replacement = record_of(&rig, 2);
 
     let unlisted = |rig: &Rig| {
@@ -221,13 +219,59 @@ fn replacement_holds_a_key_of_the_earlier_machine_once_a_source_lists_it_anew() 
 
 #[test]
 fn new_date_of_the_lost_machines_own_key_does_not_make_the_replacement_its_holder() {
-    let mut rig = with_theft();
-    import_new(&mut rig, 2, Some(volume(2)));
-    rig.enact(reuse(stolen()));
+    let mut rig = with_replacement();
     import_new(&mut rig, 7, Some(volume(9)));
 
     let again = ImportedKey { created: at(rig.now), ..key_named(NAME, 7) };
     assert_eq!(add_holder(&mut rig, &again), Accepted::Done { changed: false });
+}
+
+/// Returns a state in which the replacement with key 2 has got the name of the lost computer.
+fn with_replacement() -> Rig {
+    let mut rig = with_theft();
+    import_new(&mut rig, 2, Some(volume(2)));
+    rig.enact(reuse(stolen()));
+    rig
+}
+
+/// Lists a key under [`NAME`] twice, and returns whether the first listing has added a holder.
+fn list_at(rig: &mut Rig, key_number: u8, time_ms: u64) -> bool {
+    let listing = ImportedKey { created: at(time_ms), ..key_named(NAME, key_number) };
+    let first = add_holder(rig, &listing);
+    assert_eq!(add_holder(rig, &listing), Accepted::Done { changed: false });
+    first == Accepted::Done { changed: true }
+}
+
+#[test]
+fn old_listing_of_the_replacements_key_gives_it_the_lost_mark() {
+    let mut rig = with_replacement();
+    import_new(&mut rig, 3, Some(volume(3)));
+
+    assert!(!list_at(&mut rig, 3, 0));
+    assert!(list_at(&mut rig, 3, 1));
+    assert_eq!([2, 3].map(|p| needs_approval(&mut rig, p)), [false, true]);
+}
+
+#[test]
+fn new_listing_counts_with_only_its_day_and_after_it_has_corrected_the_date() {
+    let mut rig = with_replacement();
+    let marked_at = query::device(rig.store(), stolen()).unwrap().unwrap().lost.unwrap().at;
+    assert!(list_at(&mut rig.fork(), 9, marked_at.as_millis() - DAY_MS / 2));
+
+    let now = rig.now;
+    correct(&mut rig, &ImportedKey { created: at(now), ..key_named(NAME, 9) });
+    assert!(list_at(&mut rig, 9, now));
+}
+
+#[test]
+fn new_listing_is_stored_once_although_both_machines_count_as_earlier() {
+    let mut rig = with_replacement();
+    let old = record_of(&rig, 2);
+    rig.enact(CommandBody::MergeDevice { old, new: stolen(), automatic: false });
+    rig.enact(reuse(stolen()));
+
+    let now = rig.now;
+    assert!(!list_at(&mut rig, 9, now));
 }
 
 #[test]
