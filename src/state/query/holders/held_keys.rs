@@ -226,7 +226,7 @@ pub(crate) fn claimed_keys(
     Ok(claimed)
 }
 
-/// Which of a record's stored keys are candidates.
+/// Which of a record's stored keys are candidates. A greater selection includes a lesser one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Selection {
     /// A name connects only the keys that an operator has supplied.
@@ -362,7 +362,8 @@ impl<'a, S: Source> Candidates<'a, S> {
     /// Adds the keys that are or were stored under a machine's records, or that its sources list.
     fn add_keys_of(&mut self, owner: DeviceId, selection: Selection) -> Result<(), StoreError> {
         for record in merge_family(self.source, owner)? {
-            if self.is_full() || self.owners.get(&record.id) >= Some(&selection) {
+            let is_added = self.owners.get(&record.id).is_some_and(|added| *added >= selection);
+            if is_added || self.is_full() {
                 continue;
             }
 

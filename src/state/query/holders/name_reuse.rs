@@ -94,8 +94,14 @@ fn may_follow(time: Timestamp, since: Timestamp) -> bool {
 /// The one of a name's machines under which a source lists a stored key.
 #[derive(Default)]
 pub(in crate::query) struct ListedMachine {
-    /// For each reuse that decides, its earlier records, and whether the machine is among them.
-    sides: Vec<(BTreeSet<DeviceId>, bool)>,
+    /// The machine's side of each reuse that the listing decides.
+    sides: Vec<Side>,
+}
+
+/// Where a machine stands in one reuse of its name.
+struct Side {
+    earlier_records: BTreeSet<DeviceId>,
+    is_earlier: bool,
 }
 
 impl ListedMachine {
@@ -128,7 +134,7 @@ impl ListedMachine {
         for reuse in history.reuses {
             let is_earlier = reuse.earlier.contains(&route.record);
             if reuse.applies_in(&domain) && decides(is_earlier) {
-                sides.push((reuse.earlier, is_earlier));
+                sides.push(Side { earlier_records: reuse.earlier, is_earlier });
             }
         }
         Ok(Self { sides })
@@ -136,7 +142,7 @@ impl ListedMachine {
 
     /// Returns true if a record with the name may be this machine's.
     pub(in crate::query) fn may_be(&self, record: DeviceId) -> bool {
-        self.sides.iter().all(|(earlier, is_earlier)| earlier.contains(&record) == *is_earlier)
+        self.sides.iter().all(|side| side.earlier_records.contains(&record) == side.is_earlier)
     }
 }
 
