@@ -1,7 +1,9 @@
 //! Tests of calls that are open when their caller is added to the deny-list.
 
+use std::pin::pin;
+
 use futures::StreamExt as _;
-use holdfast_core::domain::{Fingerprint, Role};
+use holdfast_core::domain::{DenialSubject, Fingerprint, Role};
 use holdfast_proto::v1::audit_service_client::AuditServiceClient;
 use holdfast_state::{Command, CommandBody, RefusalCount, StateMeta};
 use tonic_health::pb::HealthCheckResponse;
@@ -110,6 +112,42 @@ async fn long_listing_and_idle_stream_end_when_their_caller_is_denied() {
     };
     let summary: Vec<_> = refusals.iter().map(summary).collect();
     assert_eq!(summary, [("GetHead".to_owned(), 1), ("OpenCall".to_owned(), 2)]);
+}
+
+#[tokio::test]
+async fn open_lock_call_of_a_lost_device_ends_only_if_its_certificate_is_denied() {
+    for is_certificate_denied in [false, true] {
+        let running = TestServer::start(100).await;
+        running.bench.escrow(b"secret").await;
+        let issued = running.agents.issue(&CertificateSpec::actor(&Actor::Agent(DEVICE)));
+        let fingerprint = Fingerprint::of(&issued.certificate);
+        let channel = running.connect_with(issued).await;
+
+        // The call stays open until its request is sent.
+        let (send, requests) = futures::channel::mpsc::unbounded();
+        let mut client = tonic::client::Grpc::new(channel.clone());
+        client.ready().await.unwrap();
+        let path = "/holdfast.v1.DeviceService/GetLockOrder".parse().unwrap();
+        let codec = tonic_prost::ProstCodec::<_, v1::GetLockOrderResponse>::default();
+        let mut call = pin!(client.client_streaming(tonic::Request::new(requests), path, codec));
+        assert!(futures::poll!(&mut call).is_pending());
+        let mut idle = watch(channel).await;
+
+        if is_certificate_denied {
+            deny(&running, &DenialSubject::Certificate(fingerprint).to_string()).await;
+        } else {
+            super::lock::order_lock(&running).await;
+        }
+        assert_denied(&end_of(&mut idle).await);
+
+        let request = v1::GetLockOrderRequest { device_id: DEVICE.to_string(), keys: Vec::new() };
+        drop(send.unbounded_send(request));
+        drop(send);
+        match call.await {
+            Ok(response) => assert!(!is_certificate_denied && !response.get_ref().order.is_empty()),
+            Err(status) => assert!(is_certificate_denied, "{status}"),
+        }
+    }
 }
 
 #[tokio::test]

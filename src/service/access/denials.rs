@@ -53,7 +53,7 @@ impl Context {
 
     /// Returns true if the deny-list does not apply to a call, because a device makes one of the
     /// calls of remote lock. A denied certificate may be a stolen copy, and stays refused.
-    pub(crate) fn is_exempt_from_denial(
+    pub fn is_exempt_from_denial(
         &self,
         caller: &Caller,
         operation: Operation,

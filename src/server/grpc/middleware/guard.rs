@@ -16,7 +16,7 @@ use std::task::{Context as Task, Poll};
 
 use bytes::Bytes;
 use futures::Stream as _;
-use holdfast_auth::{Authorities, Caller, IdentityError, identify_cached};
+use holdfast_auth::{Authorities, Caller, IdentityError, Operation, identify_cached};
 use holdfast_core::crypto::CertificateError;
 use holdfast_core::tls::PeerCertificates;
 use http::{HeaderMap, Request, Response};
@@ -93,12 +93,6 @@ impl CallGuardLayer {
         self.check_caller(identified, |caller| self.context.refuse_denied(caller, OPEN_CALL))
     }
 
-    /// Returns the gRPC status that refuses a denied or no longer trusted caller, if any. Unlike
-    /// `refusal`, it does not count the refusal for the audit log.
-    fn refusal_uncounted(&self, identified: &IdentifiedCaller) -> Option<Status> {
-        self.check_caller(identified, |caller| self.context.check_denied(caller))
-    }
-
     /// Checks the caller against the deny-list, and also the holder of the certificate presented
     /// with a token. The certificate's CA must still be trusted, but a call may outlast the expiry
     /// of the certificate with which it began.
@@ -127,17 +121,36 @@ impl CallGuardLayer {
 
     /// Watches the deny-list for one direction of a call. Only the response direction counts a
     /// refusal for the audit log, so that the refusal is not counted twice.
-    fn watch(&self, identified: &IdentifiedCaller, side: Side) -> DenialWatch {
+    fn watch(&self, identified: &IdentifiedCaller, path: &str, side: Side) -> DenialWatch {
         let guard = self.clone();
         let identified = identified.clone();
+        let lock_operation = operation_for_lost_devices(path);
+        let check_denied = move |context: &Context, caller: &Caller| {
+            if let Some(operation) = lock_operation
+                && context.is_exempt_from_denial(caller, operation)?
+            {
+                return Ok(());
+            }
+            match side {
+                Side::Request => context.check_denied(caller),
+                Side::Response => context.refuse_denied(caller, OPEN_CALL),
+            }
+        };
+
         DenialWatch {
             changes: WatchStream::from_changes(self.context.denial_changes()),
-            refusal: Box::new(move || match side {
-                Side::Request => guard.refusal_uncounted(&identified),
-                Side::Response => guard.refusal(&identified),
+            refusal: Box::new(move || {
+                guard.check_caller(&identified, |caller| check_denied(&guard.context, caller))
             }),
         }
     }
+}
+
+/// Returns the operation at `path` if a lost device may call it.
+fn operation_for_lost_devices(path: &str) -> Option<Operation> {
+    let method = path.strip_prefix("/holdfast.v1.DeviceService/")?;
+    let mut operations = Operation::ALL.iter().copied();
+    operations.find(|operation| operation.is_for_lost_devices() && operation.name() == method)
 }
 
 impl<S> Layer<S> for CallGuardLayer {
@@ -198,8 +211,8 @@ where
         };
 
         // Subscribe before checking the deny-list, so that no change is missed in between.
-        let request_watch = self.guard.watch(&identified, Side::Request);
-        let response_watch = self.guard.watch(&identified, Side::Response);
+        let request_watch = self.guard.watch(&identified, path, Side::Request);
+        let response_watch = self.guard.watch(&identified, path, Side::Response);
 
         // Leave the check to the handler if it checks the deny-list itself. A caller with many open
         // calls is checked here anyway, so that a denied caller cannot flood the handlers.
