@@ -14,6 +14,8 @@ pub(crate) const UNLOCK_TTL_MS: u64 = 3_600_000;
 pub(crate) const MAX_KEY_HOLDERS: usize = 16;
 /// Maximum number of former volumes of an imported key up to which its device's reports add more.
 pub(crate) const MAX_FORMER_VOLUMES: usize = 8;
+/// Maximum number of host names, besides its own, for which an imported key remembers its dates.
+pub(crate) const MAX_LISTED_NAMES: usize = 16;
 /// Maximum length of a computer's NetBIOS name, which Windows uses as the domain of local accounts.
 pub(crate) const NETBIOS_NAME_BYTES: usize = 15;
 /// Number of observed domains that is enough to show that the company has more than one.

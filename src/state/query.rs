@@ -162,8 +162,8 @@ pub use escrow::import_differences::{
     ImportDifference, ImportField, import_differences, is_device_restricted,
 };
 pub use escrow::imports::{
-    MissingImports, is_from_envelope, is_new_holder, keys_of_computer, missing_imports,
-    reports_import, syncs,
+    ListingEffect, MissingImports, is_from_envelope, keys_of_computer, listing_effect,
+    missing_imports, reports_import, syncs,
 };
 pub(super) use escrow::imports::{
     imported_key_id, imported_keys_in_scope, imports_from, is_held_by, syncs_from,

@@ -16,6 +16,7 @@ mod groups;
 mod inheritance;
 mod key_status;
 pub(super) mod keys;
+mod listed_dates;
 mod mark;
 mod name_history;
 mod pending;
@@ -61,6 +62,7 @@ pub use fence::{FenceStep, FormerServer, FormerServers};
 pub use findings::FindingRecord;
 pub(super) use groups::DeviceGroups;
 pub(super) use inheritance::{Extent, Inheritance, MarkKind};
+pub(super) use listed_dates::ListedDates;
 pub use mark::{DeviceState, Loss, Mark, RemoteLock};
 pub(super) use name_history::{NameHistory, NameReuse, dns_domain, may_share_domain};
 pub use pending::PendingChange;
@@ -547,6 +549,8 @@ pub(super) struct KeyRecord {
     /// The volumes that an imported key had before a correction, or before a report of its id on
     /// another volume.
     pub(super) former_volumes: BTreeSet<VolumeId>,
+    /// The further dates of an imported key. Write them with [`Self::note_listing`].
+    pub(super) listed_dates: Vec<ListedDates>,
     /// The other id of a password that was imported both without and with its own id.
     pub(super) other_id: Option<ProtectorId>,
     /// Whether, since its last disclosure, an imported key was replaced on its device or stored

@@ -18,7 +18,9 @@ use crate::records::{
     PolicyVersion, RememberedResponse, RequestRecord, Seal, Session, Tallies, Tally, Token, Volume,
     keys,
 };
-use crate::records::{KnownLogin, Loss, NameHistory, NameReuse, Person, RunKey, ServiceToken};
+use crate::records::{
+    KnownLogin, ListedDates, Loss, NameHistory, NameReuse, Person, RunKey, ServiceToken,
+};
 use crate::{
     AgentCa, DayTotal, DiscardedLog, EpochRecord, Forwarded, LostPeriod, Migration, RestoreStatus,
     Signer, StateMeta, StoredFile,
@@ -68,7 +70,7 @@ keyed! {
         protector_kind, volume_kind, sealed, has_package, sealed_digest, position, audit,
         request_id, previous, imported_by, sealed_for, source_volume, certificate,
         corrected_to, former_devices, former_host_names, former_volumes, other_id,
-        is_replaced, is_undated, has_reused_name, is_from_envelope,
+        is_replaced, is_undated, has_reused_name, is_from_envelope, listed_dates,
         host_name, users;
         device: device_id, volume: volume_id, escrowed_at: escrowed_at_ms,
         first_disclosed_at: first_disclosed_at_ms, disclosed_at: disclosed_at_ms,
@@ -163,6 +165,7 @@ message! {
         first_call_at: first_call_at_ms, last_call_at: last_call_at_ms,
     };
     NameHistory = NameHistory { reuses };
+    ListedDates = ListedDates { name; first: first_ms, last: last_ms };
     NameReuse = NameReuse { domain; since: since_ms, earlier: earlier_ids };
     Inheritance = Inheritance { ; holders: holder_ids };
     AgentRun = AgentRun { id, alternations; reported_at: reported_at_ms };

@@ -1,7 +1,7 @@
 //! Records the further computers under which an import lists stored keys.
 
 use holdfast_auth::Permit;
-use holdfast_state::query::{self, ImportDifference, ImportField};
+use holdfast_state::query::{self, ImportDifference, ImportField, ListingEffect};
 use holdfast_state::{CommandBody, ImportedHolder};
 
 use super::ResolvedDifference;
@@ -9,8 +9,8 @@ use super::amend::{ImportMode, MAX_ENTRY_AMENDMENTS, Resolution};
 use crate::{EscrowService, ServiceError};
 
 impl EscrowService {
-    /// Adds those holders that are new, and returns a difference for each. Each is given with the
-    /// position of its key in the call.
+    /// Stores the listings that add something, and returns a difference for each new holder. Each is
+    /// given with the position of its key in the call.
     pub(super) async fn add_holders(
         &self,
         permit: &Permit,
@@ -21,27 +21,29 @@ impl EscrowService {
             return Ok(Vec::new());
         }
 
-        let new_holders = self
+        let now = self.context.state_meta()?.time;
+        let mut listings = self
             .context
             .scan(move |view| {
-                let mut new_holders = Vec::new();
+                let mut listings = Vec::new();
                 for (index, holder) in holders {
-                    if query::is_new_holder(view, &holder)? {
-                        new_holders.push((index, holder));
+                    if let Some(effect) = query::listing_effect(view, &holder, now)? {
+                        listings.push((index, holder, effect));
                     }
                 }
-                Ok(new_holders)
+                Ok(listings)
             })
             .await?;
 
         if mode != ImportMode::DryRun {
-            for part in new_holders.chunks(MAX_ENTRY_AMENDMENTS) {
-                let holders = part.iter().map(|(_, holder)| holder.clone()).collect();
+            for part in listings.chunks(MAX_ENTRY_AMENDMENTS) {
+                let holders = part.iter().map(|(_, holder, _)| holder.clone()).collect();
                 self.propose_amendments(permit, CommandBody::ImportHolders { holders }).await?;
             }
         }
 
-        let differences = new_holders.into_iter().map(|(index, holder)| ResolvedDifference {
+        listings.retain(|(_, _, effect)| *effect == ListingEffect::NewHolder);
+        let differences = listings.into_iter().map(|(index, holder, _)| ResolvedDifference {
             index,
             difference: ImportDifference {
                 field: ImportField::Holder,

@@ -107,6 +107,7 @@ impl Batch<'_> {
             former_devices: Default::default(),
             former_host_names: Vec::new(),
             former_volumes: Default::default(),
+            listed_dates: Vec::new(),
             other_id: imported.derived_id,
             is_replaced: false,
             is_undated: created.is_none(),

@@ -145,6 +145,12 @@ impl Batch<'_> {
         }
 
         key.source_volume = volume.map(|id| SourceVolume { id, created: time, superseded: false });
+        if let Some(old_time) = old.source_time().filter(|old_time| Some(*old_time) != time)
+            && !is_version_3(&self.txn)?
+        {
+            key.note_listing(&old.host_name, old_time);
+        }
+
         if key.device != old.device || old.volume == old.unreported_volume() {
             key.volume = key.unreported_volume();
         }

@@ -10,8 +10,8 @@ use holdfast_core::domain::{
 use crate::apply::audit::fields::{AuditFields, event};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{claims_from, is_held_by, key_record};
-use crate::records::{Claim, KeyRecord};
-use crate::{Accepted, ImportedHolder, Rejection};
+use crate::records::{Claim, KeyRecord, keys};
+use crate::{Accepted, ImportedHolder, Rejection, Table, codec};
 
 impl Batch<'_> {
     /// Makes computers holders of stored keys, unless they are already.
@@ -29,14 +29,31 @@ impl Batch<'_> {
 
         let mut changed = false;
         for holder in holders {
-            if let Some(key) = key_record(&self.txn, holder.key.protector, holder.key.version)?
-                && !is_held_by(&self.txn, &key, holder)?
-            {
-                self.add_holder(context, &key, holder)?;
-                changed = true;
-            }
+            changed |= self.store_key_listing(context, holder)?;
         }
         self.finish_change(context, changed)
+    }
+
+    /// Stores a listing's computer and date. Returns false if the key had both.
+    pub(super) fn store_key_listing(
+        &mut self,
+        context: &Context<'_>,
+        holder: &ImportedHolder,
+    ) -> RuleResult<bool> {
+        let Some(mut key) = key_record(&self.txn, holder.key.protector, holder.key.version)? else {
+            return Ok(false);
+        };
+
+        let is_new_date = key.note_listing(&holder.host_name, holder.created.min(self.meta.time));
+        if is_new_date {
+            self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
+        }
+
+        let is_new_holder = !is_held_by(&self.txn, &key, holder)?;
+        if is_new_holder {
+            self.add_holder(context, &key, holder)?;
+        }
+        Ok(is_new_date || is_new_holder)
     }
 
     fn add_holder(
@@ -54,6 +71,8 @@ impl Batch<'_> {
 
         let mut claims = claims_from(&self.txn, record)?;
         claims.kept_claims.insert(Claim::key(key.at.protector));
+        // This is the computer's first listing, so whoever ended its claim has not seen it.
+        claims.kept_claims.remove(&Claim::ended(key.at));
         claims.kept_claims.extend(Claim::import_of_name(host_name));
         // A search for the computer must not offer a key whose password the computer may not know.
         // Any device can escrow another password under the id, and a Mac can copy an envelope.

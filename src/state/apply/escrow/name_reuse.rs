@@ -33,7 +33,8 @@ impl Batch<'_> {
 
         let record = self.managed_device(context, device)?;
         let plan = plan_name_reuse(&self.txn, &self.meta, &record, since)??;
-        let changed = !plan.moves.is_empty() || plan.history != name_history(&self.txn, plan.name)?;
+        let mut changed =
+            !plan.moves.is_empty() || plan.history != name_history(&self.txn, plan.name)?;
         self.txn.put(
             Table::Controls,
             &keys::name_history(plan.name),
@@ -50,6 +51,12 @@ impl Batch<'_> {
         }
         for id in records {
             self.update_amended_device(context, id)?;
+        }
+
+        // A listing counts the same before and after the declaration.
+        self.flush_devices()?;
+        for listing in &plan.listings {
+            changed |= self.store_key_listing(context, listing)?;
         }
 
         self.finish_change_with(context, changed, (device, details).into())

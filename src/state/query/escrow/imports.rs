@@ -147,7 +147,6 @@ pub fn missing_imports(
     let source = &DeviceCache::new(store);
     let host_names = if is_version_3(source)? { &[] } else { host_names };
 
-    // The dates of the listings are not known yet, so each may be of a name's present machine.
     let now = StateMeta::load(store)?.time;
 
     let mut missing = MissingImports::default();
@@ -156,7 +155,7 @@ pub fn missing_imports(
         let is_imported = imported.is_some();
         let stored = if is_imported { imported } else { newest_key_record(store, id)? };
         if let Some((key, name)) = stored.as_ref().zip(host_names.get(position))
-            && !is_held_under_name(source, key, DeviceId::of_name(name.as_str()), name, now)?
+            && !is_held_at_any_date(source, key, name, now)?
         {
             missing.unlisted.push(position);
         }
@@ -181,12 +180,49 @@ pub fn missing_imports(
     Ok(missing)
 }
 
-/// Returns true if a source's statement that a computer has a stored key would add a holder.
-pub fn is_new_holder(store: &impl Store, holder: &ImportedHolder) -> Result<bool, StoreError> {
-    let Some(key) = key_record(store, holder.key.protector, holder.key.version)? else {
-        return Ok(false);
+/// Returns true if a listing under `name` adds no holder, whether its date selects the name's present
+/// machine or its first one.
+fn is_held_at_any_date(
+    source: &impl Source,
+    key: &KeyRecord,
+    name: &Text,
+    now: Timestamp,
+) -> Result<bool, StoreError> {
+    let stated = DeviceId::of_name(name.as_str());
+    let is_held_at = |time| is_held_under_name(source, key, stated, name, time);
+    let is_reused = match Claim::host_name(name) {
+        Some(claim) => !name_history(source, claim)?.reuses.is_empty(),
+        None => false,
     };
-    Ok(!is_version_3(store)? && !is_held_by(store, &key, holder)?)
+    Ok(is_held_at(now)? && (!is_reused || is_held_at(Timestamp::from_millis(1))?))
+}
+
+/// What a source's statement that a computer has a stored key adds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ListingEffect {
+    NewHolder,
+    /// The computer holds the key already, but no source has given it this date.
+    NewDate,
+}
+
+/// Returns what storing a listing would add, if anything.
+pub fn listing_effect(
+    store: &impl Store,
+    holder: &ImportedHolder,
+    now: Timestamp,
+) -> Result<Option<ListingEffect>, StoreError> {
+    let Some(mut key) = key_record(store, holder.key.protector, holder.key.version)? else {
+        return Ok(None);
+    };
+
+    Ok(if is_version_3(store)? {
+        None
+    } else if !is_held_by(store, &key, holder)? {
+        Some(ListingEffect::NewHolder)
+    } else {
+        let is_new = key.note_listing(&holder.host_name, holder.created.min(now));
+        is_new.then_some(ListingEffect::NewDate)
+    })
 }
 
 /// Returns true if a key is stored under a computer, or an import has listed it there.

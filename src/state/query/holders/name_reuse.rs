@@ -12,14 +12,14 @@ use super::claim_limit::has_claim;
 use super::names::{name_history, namesakes};
 use crate::bounds::MAX_EXAMINED_LINKS;
 use crate::query::{
-    Source, claimants, imports_from, is_cloned, is_version_3, merge_family, read_record,
-    records_named_from, referenced_key,
+    Source, claimants, claims_from, imports_from, is_cloned, is_version_3, key_record,
+    merge_family, read_record, records_named_from, referenced_key,
 };
 use crate::records::{
     Claim, Device, KeyRecord, KeyRef, NameHistory, NameReuse, dns_domain, is_label, keys,
     may_share_domain,
 };
-use crate::{Rejection, StateMeta, StoreError, Table};
+use crate::{ImportedHolder, Rejection, StateMeta, StoreError, Table};
 
 /// The record for a key that a source states for a computer.
 pub(crate) struct ImportRoute {
@@ -229,6 +229,8 @@ pub(crate) struct ReusePlan {
     pub(crate) moves: Vec<(KeyRecord, DeviceId)>,
     /// The later machine's records that exist already.
     pub(crate) later: Vec<DeviceId>,
+    /// The further listings of keys under the name, which may select another machine now.
+    pub(crate) listings: Vec<ImportedHolder>,
 }
 
 /// Plans the declaration that another machine has had the name of `device` since a time, which
@@ -289,9 +291,46 @@ pub(crate) fn plan_name_reuse(
         }
     }
 
+    let listings = listings_under(source, &records, name)?;
     let later = records.into_keys().filter(|id| !earlier.contains(id)).collect();
     history.reuses.push(NameReuse { since, domain: domain.clone(), earlier });
-    Ok(Ok(ReusePlan { name, since, history, moves, later }))
+    Ok(Ok(ReusePlan { name, since, history, moves, later, listings }))
+}
+
+/// Returns a listing for each date that the imported keys of `records` remember for `name`.
+fn listings_under(
+    source: &impl Source,
+    records: &BTreeMap<DeviceId, Device>,
+    name: Claim,
+) -> Result<Vec<ImportedHolder>, StoreError> {
+    let mut listings = Vec::new();
+    for record in records.values() {
+        let mut ids = claims_from(source, record.id)?.listed_keys;
+        ids.extend(imports_from(source, record.id, None, usize::MAX)?);
+
+        for id in ids {
+            let Some(key) = key_record(source, id, KeyVersion::IMPORTED)? else { continue };
+            let dates = key.listed_dates.iter().find(|dates| dates.name == name);
+            let mut names = record.host_names().chain(key.host_names());
+            let host_name = names.find(|other| Claim::host_name(other) == Some(name));
+            let Some((dates, host_name)) = dates.zip(host_name) else { continue };
+
+            // Use the source's id if it is known, so that the machine gets no second record.
+            let mut stated =
+                [key.corrected_to, key.sealed_for, Some(record.id)].into_iter().flatten();
+            let device = stated
+                .find(|id| is_name_only(*id, host_name))
+                .unwrap_or_else(|| DeviceId::of_name(host_name.as_str()));
+            listings.extend([dates.first, dates.last].map(|created| ImportedHolder {
+                key: key.at,
+                device,
+                host_name: host_name.clone(),
+                serial_number: Text::default(),
+                created,
+            }));
+        }
+    }
+    Ok(listings)
 }
 
 /// Returns the records that have or had the name of `device` in its domain, and the records that are

@@ -6,6 +6,7 @@ use super::*;
 
 /// This is also the name of device 1.
 const NAME: &str = "pc-1";
+const UNCHANGED: Accepted = Accepted::Done { changed: false };
 
 fn stolen() -> DeviceId {
     DeviceId::of_name(NAME)
@@ -204,15 +205,16 @@ fn replacement_holds_a_key_of_the_earlier_machine_once_a_source_lists_it_anew() 
     let new_listing = ImportedKey { created: at(rig.now), ..old_listing.clone() };
     let of_own_id = ImportedKey { device: device(1), ..new_listing.clone() };
 
-    assert_eq!(add_holder(&mut rig, &old_listing), Accepted::Done { changed: false });
-    assert_eq!((unlisted(&rig), held(&rig)), (vec![1], Vec::new()));
+    // The source may list either key with a date of the other machine.
+    assert!(!list_at(&mut rig, 9, old_listing.created.as_millis()));
+    assert_eq!((unlisted(&rig), held(&rig)), (vec![0, 1], Vec::new()));
 
     for listing in [new_listing, of_own_id] {
         let mut rig = rig.fork();
         for changed in [true, false] {
             assert_eq!(add_holder(&mut rig, &listing), Accepted::Done { changed });
         }
-        assert_eq!((unlisted(&rig), held(&rig)), (Vec::new(), vec![protector(9)]));
+        assert_eq!((unlisted(&rig), held(&rig)), (vec![0], vec![protector(9)]));
         assert_eq!([2, 9].map(|p| needs_approval(&mut rig, p)), [false, true]);
     }
 }
@@ -237,9 +239,11 @@ fn with_replacement() -> Rig {
 /// Lists a key under [`NAME`] twice, and returns whether the first listing has added a holder.
 fn list_at(rig: &mut Rig, key_number: u8, time_ms: u64) -> bool {
     let listing = ImportedKey { created: at(time_ms), ..key_named(NAME, key_number) };
-    let first = add_holder(rig, &listing);
-    assert_eq!(add_holder(rig, &listing), Accepted::Done { changed: false });
-    first == Accepted::Done { changed: true }
+    let key = KeyRef { protector: listing.protector, version: KeyVersion::IMPORTED };
+    let effect = query::listing_effect(rig.store(), &listing.holder_of(key), at(rig.now)).unwrap();
+    assert_eq!(add_holder(rig, &listing), Accepted::Done { changed: effect.is_some() });
+    assert_eq!(add_holder(rig, &listing), UNCHANGED);
+    effect == Some(query::ListingEffect::NewHolder)
 }
 
 #[test]
@@ -272,6 +276,84 @@ fn new_listing_is_stored_once_although_both_machines_count_as_earlier() {
 
     let now = rig.now;
     assert!(!list_at(&mut rig, 9, now));
+}
+
+/// The steps that give key 3 an old and a new date under [`NAME`], and declare the reuse.
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Old,
+    New,
+    CorrectToNew,
+    UnderOtherName,
+    Disclose,
+    Reuse,
+}
+
+#[test]
+fn key_with_dates_of_both_machines_has_the_marks_of_both_in_any_order() {
+    use Step::*;
+    let orders: [&[Step]; 10] = [
+        &[Old, New, Reuse],
+        &[New, Old, Reuse],
+        &[Old, Reuse, New],
+        &[New, Reuse, Old],
+        &[Reuse, Old, New],
+        &[Reuse, New, Old],
+        &[Old, CorrectToNew, Reuse],
+        &[New, Disclose, Old, Reuse],
+        &[New, Disclose, Reuse, Old],
+        &[UnderOtherName, Old, New, Reuse],
+    ];
+
+    for order in orders {
+        let mut rig = Rig::ready();
+        import_new(&mut rig, 9, Some(volume(9)));
+        let old = ImportedKey { created: at(rig.now), ..key_named(NAME, 3) };
+        let since = Some(at(rig.now + 2 * DAY_MS));
+        import_new(&mut rig, 2, Some(volume(2)));
+        let new = ImportedKey { created: at(rig.now), ..old.clone() };
+
+        let list = |rig: &mut Rig, key: &ImportedKey| {
+            if query::key_record(rig.store(), key.protector, KeyVersion::NONE).unwrap().is_some() {
+                add_holder(rig, key);
+            } else {
+                import(rig, key.clone());
+            }
+        };
+        for step in order {
+            match step {
+                Old => list(&mut rig, &old),
+                New => list(&mut rig, &new),
+                CorrectToNew => correct(&mut rig, &new),
+                UnderOtherName => import(&mut rig, key_named("other", 3)),
+                Disclose => drop(rig.disclose(3, 0)),
+                Reuse => rig.enact(CommandBody::ReuseName { device: stolen(), since }),
+            }
+        }
+        assert_eq!(rig.agree(CommandBody::ReuseName { device: stolen(), since }), UNCHANGED);
+
+        for (own_key, restricted) in [(2, [true, true, false]), (9, [false, true, true])] {
+            let mut rig = rig.fork();
+            rig.enact(lose(record_of(&rig, own_key)));
+            assert_eq!([2, 3, 9].map(|p| needs_approval(&mut rig, p)), restricted, "{order:?}");
+        }
+    }
+}
+
+#[test]
+fn key_remembers_its_dates_under_16_other_names_and_always_under_its_own() {
+    let mut rig = with_theft();
+    let created = at(rig.now);
+    for host in (0..17).map(|n| format!("other-{n}")).chain([NAME.to_owned()]) {
+        add_holder(&mut rig, &ImportedKey { created, ..key_named(&host, 9) });
+    }
+
+    let key = query::key_record(rig.store(), protector(9), KeyVersion::NONE).unwrap().unwrap();
+    let is_noted = |host| {
+        let claim = crate::records::Claim::host_name(&name(host));
+        key.listed_dates.iter().any(|dates| Some(dates.name) == claim)
+    };
+    assert_eq!(["other-15", "other-16", NAME].map(is_noted), [true, false, true]);
 }
 
 #[test]
