@@ -122,6 +122,12 @@ impl Claim {
         Self::new(b"end ", &keys::key(key_ref))
     }
 
+    /// Returns the index hash of the records from which the reuse of a name has moved a disclosed
+    /// key. It keeps the key in their evidence and, unlike [`Self::ended`], ends no other connection.
+    pub(crate) fn moved_away(key_ref: KeyRef) -> Self {
+        Self::new(b"left", &keys::key(key_ref))
+    }
+
     /// Returns the index hash of the imported records that, according to an administrator, do not
     /// describe the disks of `device`.
     pub(crate) fn unrelated_to(device: DeviceId) -> Self {

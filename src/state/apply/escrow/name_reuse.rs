@@ -87,7 +87,7 @@ impl Batch<'_> {
         }
         // A disclosure must not leave the evidence in which it has been.
         if old.first_disclosed_at.is_some() {
-            claims.kept_claims.insert(Claim::ended(old.at));
+            claims.kept_claims.insert(Claim::moved_away(old.at));
         }
         Ok(self.put_claims(record, &claims)?)
     }

@@ -142,7 +142,8 @@ fn relation_to(
     let find = |connections: &BTreeMap<DeviceId, Connection>| {
         ids.iter().find_map(|id| connections.get(id).copied())
     };
-    let is_ended = !ids.is_disjoint(&search.ended);
+    let former = claimants(source, Claim::moved_away(key.at), usize::MAX)?;
+    let is_ended = search.ended.iter().chain(&former).any(|id| ids.contains(id));
 
     Ok(find(&search.holders)
         .map(KeyRelation::Held)

@@ -127,13 +127,17 @@ impl ListedMachine {
         // A lost machine's own keys can have late dates, so only a date after the key's own shows
         // that its disk has moved on. The date of an agent's key says nothing about its machine.
         let is_new_listing = time > key.escrowed_at.min(arrival(source, key)?);
-        let decides = |is_earlier| if is_earlier { key.is_imported() } else { is_new_listing };
 
         let domain = dns_domain(host_name);
         let mut sides = Vec::new();
         for reuse in history.reuses {
             let is_earlier = reuse.earlier.contains(&route.record);
-            if reuse.applies_in(&domain) && decides(is_earlier) {
+            let decides = if is_earlier {
+                key.is_imported()
+            } else {
+                is_new_listing || !reuse.earlier.contains(&key.device)
+            };
+            if reuse.applies_in(&domain) && decides {
                 sides.push(Side { earlier_records: reuse.earlier, is_earlier });
             }
         }

@@ -292,7 +292,7 @@ enum Step {
 #[test]
 fn key_with_dates_of_both_machines_has_the_marks_of_both_in_any_order() {
     use Step::*;
-    let orders: [&[Step]; 10] = [
+    let orders: [&[Step]; 12] = [
         &[Old, New, Reuse],
         &[New, Old, Reuse],
         &[Old, Reuse, New],
@@ -303,6 +303,8 @@ fn key_with_dates_of_both_machines_has_the_marks_of_both_in_any_order() {
         &[New, Disclose, Old, Reuse],
         &[New, Disclose, Reuse, Old],
         &[UnderOtherName, Old, New, Reuse],
+        &[UnderOtherName, Reuse, Old, New],
+        &[UnderOtherName, Old, CorrectToNew, Disclose, Reuse],
     ];
 
     for order in orders {
@@ -325,7 +327,9 @@ fn key_with_dates_of_both_machines_has_the_marks_of_both_in_any_order() {
                 Old => list(&mut rig, &old),
                 New => list(&mut rig, &new),
                 CorrectToNew => correct(&mut rig, &new),
-                UnderOtherName => import(&mut rig, key_named("other", 3)),
+                UnderOtherName => {
+                    import(&mut rig, ImportedKey { created: new.created, ..key_named("other", 3) })
+                }
                 Disclose => drop(rig.disclose(3, 0)),
                 Reuse => rig.enact(CommandBody::ReuseName { device: stolen(), since }),
             }
@@ -337,6 +341,20 @@ fn key_with_dates_of_both_machines_has_the_marks_of_both_in_any_order() {
             rig.enact(lose(record_of(&rig, own_key)));
             assert_eq!([2, 3, 9].map(|p| needs_approval(&mut rig, p)), restricted, "{order:?}");
         }
+    }
+}
+
+#[test]
+fn listing_restores_a_claim_that_was_ended_before_it_and_only_once() {
+    let mut rig = with_replacement();
+    import(&mut rig, ImportedKey { source_volume: Some(volume(9)), ..key_named("other", 3) });
+    let end = CommandBody::EndClaim { claimant: stolen(), device: Some(record_of(&rig, 3)) };
+
+    for is_restored in [true, false] {
+        rig.enact(end.clone());
+        assert!(!needs_approval(&mut rig, 3));
+        list_at(&mut rig, 3, 1);
+        assert_eq!(needs_approval(&mut rig, 3), is_restored);
     }
 }
 
