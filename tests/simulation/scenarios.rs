@@ -267,6 +267,43 @@ fn leader_without_an_acknowledgement_in_its_term_knows_its_last_contact_with_a_q
     });
 }
 
+/// A leader sends no heartbeats during a transfer, so it hears nothing from a slow target.
+#[test]
+fn slow_leadership_transfer_is_not_reported_as_refused() {
+    run_scenario(1, (5, 5), |mut ops| async move {
+        let first = idle_cluster(&mut ops).await;
+        let followers = [first % 3 + 1, (first + 1) % 3 + 1];
+        let old_leader = node(&ops, first);
+
+        followers.iter().for_each(|follower| turmoil::hold(host(first), host(*follower)));
+        let transfer = tokio::spawn(async move { old_leader.transfer(None).await });
+        sleep(Duration::from_millis(700)).await;
+        followers.iter().for_each(|follower| turmoil::release(host(first), host(*follower)));
+
+        let reported = transfer.await.unwrap().unwrap();
+        assert!(within(1_000, || node(&ops, reported.get()).metrics().is_leader).await);
+        assert_ne!(reported.get(), first);
+    });
+}
+
+#[test]
+fn leadership_transfer_waits_for_a_target_that_has_paused() {
+    run_scenario(1, (5, 5), |mut ops| async move {
+        let first = idle_cluster(&mut ops).await;
+        let second = first % 3 + 1;
+        let target = NodeId::new(second);
+        let old_leader = node(&ops, first);
+
+        turmoil::hold(host(first), host(second));
+        sleep(Duration::from_secs(1)).await;
+        let transfer = tokio::spawn(async move { old_leader.transfer(Some(target)).await });
+        sleep(Duration::from_millis(200)).await;
+        turmoil::release(host(first), host(second));
+
+        assert_eq!(transfer.await.unwrap().unwrap(), target);
+    });
+}
+
 /// The followers may have elected another leader while their responses were in flight.
 #[test]
 fn responses_sent_before_a_read_do_not_confirm_it() {

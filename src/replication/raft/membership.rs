@@ -15,7 +15,7 @@ use holdfast_state::Position;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::adapter::consensus::{MembershipChange, last_response_ages, stopped};
+use super::adapter::consensus::{MembershipChange, Metrics, last_response_ages, stopped};
 use super::adapter::types::{LogId, position};
 use super::adapter::wire::{
     log_id_from_wire, log_id_to_wire, member_from_wire, member_to_wire, membership_to_wire,
@@ -43,8 +43,8 @@ const RESPONSIVE_WINDOW: Duration = Duration::from_millis(600);
 /// The window within which a member must have responded to count as available, in heartbeat
 /// intervals. Applies if it is longer than the fixed window.
 const RESPONSIVE_WINDOW_HEARTBEATS: u32 = 4;
-/// How long a membership change waits for a responsive majority.
-const MAJORITY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a membership change or a leadership transfer waits for the members that it needs.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A membership change or a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -321,46 +321,60 @@ impl LeaderLink {
         self.peers.round_trips.extend(RESPONSIVE_WINDOW.max(heartbeats))
     }
 
-    /// Rejects a membership change after which no majority would be responsive. Nothing could be
-    /// written after such a change, not even its reversal.
-    ///
-    /// `change` is given the set of voters and the set of responsive members to modify. A member
-    /// that is merely slow, or was only just added, gets a short time to respond.
-    pub(super) async fn check_majority(
+    /// Returns this leader and the members that have responded to it recently. Fails if this node
+    /// no longer leads, because only a leader knows who responds.
+    fn answering_members(&self, metrics: &Metrics) -> Result<BTreeSet<u64>, RaftError> {
+        if !metrics.state.is_leader() {
+            return Err(RaftError::NoLeader);
+        }
+
+        let others = last_response_ages(metrics)
+            .filter(|(_, age)| *age <= self.responsive_window())
+            .map(|(id, _)| id);
+        Ok(others.chain([metrics.id]).collect())
+    }
+
+    /// Waits briefly until `objection` finds nothing wrong with the responsive members, or else
+    /// fails with its last reason. A member may be merely slow, or new, or the leader may be new.
+    async fn wait_for_responses(
         &self,
-        change: impl Fn(&mut BTreeSet<u64>, &mut BTreeSet<u64>),
+        objection: impl Fn(&Metrics, BTreeSet<u64>) -> Option<String>,
     ) -> Result<(), RaftError> {
         let mut metrics_watch = self.raft.watch_metrics();
-        let deadline = Instant::now() + MAJORITY_TIMEOUT;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         loop {
-            let result = self.check_majority_once(&change);
-            if result.is_ok() || Instant::now() >= deadline {
-                return result;
+            let reason = {
+                let metrics = metrics_watch.current_and_mark_seen();
+                objection(&metrics, self.answering_members(&metrics)?)
+            };
+            let Some(reason) = reason else { return Ok(()) };
+
+            if Instant::now() >= deadline {
+                return Err(RaftError::Membership(reason));
             }
             metrics_watch.changed_within(RESPONSIVE_WINDOW).await?;
         }
     }
 
-    fn check_majority_once(
+    /// Rejects a membership change after which no majority would be responsive. Nothing could be
+    /// written after such a change, not even its reversal.
+    ///
+    /// `change` is given the set of voters and the set of responsive members to modify.
+    pub(super) async fn check_majority(
         &self,
         change: impl Fn(&mut BTreeSet<u64>, &mut BTreeSet<u64>),
     ) -> Result<(), RaftError> {
-        let metrics = self.raft.current_metrics();
-        let mut voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
-        let mut answering: BTreeSet<u64> = last_response_ages(&metrics)
-            .filter(|(_, age)| *age <= self.responsive_window())
-            .map(|(id, _)| id)
-            .chain([metrics.id])
-            .collect();
+        self.wait_for_responses(|metrics, mut answering| {
+            let mut voters = metrics.membership_config.voter_ids().collect();
+            change(&mut voters, &mut answering);
 
-        change(&mut voters, &mut answering);
-        match voter_blocking_majority(&voters, &answering) {
-            None => Ok(()),
-            Some(silent) => Err(RaftError::Membership(format!(
+            let silent = voter_blocking_majority(&voters, &answering)?;
+            Some(format!(
                 "no majority would be left that answers: node {silent} does not; bring it back or \
                  remove it first"
-            ))),
-        }
+            ))
+        })
+        .await
     }
 
     /// Returns a learner and the index of the last entry that it has acknowledged to this leader.

@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::api::RaftError;
 use super::membership::Change;
 use super::node::Node;
 
@@ -21,32 +22,37 @@ impl Node {
             return;
         }
 
-        tokio::select! {
+        let transfer = tokio::select! {
             biased;
-            transfer = self.inner.link.change_here(Change::Transfer(None)) => {
-                if let Err(error) = transfer {
-                    tracing::warn!(
-                        %error,
-                        event = "raft.shutdown_transfer_failed",
-                        "transferring leadership failed"
-                    );
-                }
-            }
-            () = self.wait_until_stepped_down() => {}
+            transfer = self.inner.link.change_here(Change::Transfer(None)) => transfer.map(drop),
+            stepped_down = self.wait_until_stepped_down() => stepped_down,
+        };
+        if let Err(error) = transfer {
+            tracing::warn!(
+                %error,
+                event = "raft.shutdown_transfer_failed",
+                "transferring leadership failed"
+            );
         }
     }
 
     /// Returns shortly after this node has stopped being the leader. By then another node is a
-    /// candidate, and the election is up to the remaining nodes.
-    async fn wait_until_stepped_down(&self) {
+    /// candidate, and the election is up to the remaining nodes. Fails if no node campaigns in
+    /// time, as happens when all servers stop at once.
+    async fn wait_until_stepped_down(&self) -> Result<(), RaftError> {
         let mut leadership = self.inner.link.raft.watch_leadership();
-        while leadership.current_and_mark_seen().state.is_leader() {
-            if leadership.changed().await.is_err() {
-                return;
+        let step_down = async {
+            while leadership.current_and_mark_seen().state.is_leader() {
+                leadership.changed().await?;
             }
-        }
+            Ok::<_, RaftError>(())
+        };
+        tokio::time::timeout(self.inner.link.responsive_window(), step_down)
+            .await
+            .map_err(|_| RaftError::Membership("no other voter answers".into()))??;
 
         tokio::time::sleep(self.extend_for_distance(ELECTION_GRACE_DELAY)).await;
+        Ok(())
     }
 
     /// Stops Raft and flushes the applied state to disk, so that the next start is fast.

@@ -83,7 +83,7 @@ async fn monitor_while_leader(node: &Node) {
 /// term has been written to the stalled disk.
 async fn step_down(node: &Node, durable: Option<u64>) {
     let link = &node.inner.link;
-    let Ok(to) = link.transfer_target(None) else { return };
+    let Ok(to) = link.best_transfer_target() else { return };
 
     tracing::error!(
         to = to.get(),
