@@ -9,6 +9,8 @@ DISK = "/dev/vdc"
 KEY_FILE = "/var/lib/scenario/data.key"
 # cryptsetup's exit code for a key that no slot accepts.
 WRONG_KEY = 2
+# The agent's exit code for a volume that waits for a person.
+NEEDS_ATTENTION = 7
 PRELUDE = """fail() { echo "$*"; exit 1; }; . /var/tmp/assertions.sh; . /var/tmp/writing.sh"""
 
 
@@ -92,7 +94,11 @@ def finish_encryption(laptop, servers, disclosed_key):
     run(laptop, "touch /run/enough; cat /run/writer.log; wait_for 120 test -e /run/writer-ended; compare")
     run(laptop, "umount /mnt/data; e2fsck -fn /dev/mapper/data")
 
-    laptop.run(f"holdfast-agent rotate {DISK}")
+    # The rotation waits for the key file, which the agent has forgotten again.
+    version = status(laptop)["version"]
+    check("the exit code of the rotation", laptop.attempt(f"holdfast-agent rotate {DISK}")[0], NEEDS_ATTENTION)
+    laptop.run(f"holdfast-agent protect {DISK} --key-file {KEY_FILE}")
+    wait_for("the rotation", lambda: status(laptop)["version"] > version)
     wait_for("the removal of the disclosed key", lambda: try_key(laptop, disclosed_key) == WRONG_KEY)
     check("cryptsetup's exit code for the help desk's new key", try_key(laptop, disclose(laptop, servers)), 0)
     laptop.run(f"cryptsetup open --test-passphrase --key-file {KEY_FILE} {DISK}")
