@@ -47,9 +47,9 @@ impl Node {
             }
             Ok::<_, RaftError>(())
         };
-        tokio::time::timeout(self.inner.link.responsive_window(), step_down)
-            .await
-            .map_err(|_| RaftError::Membership("no other voter answers".into()))??;
+        tokio::time::timeout(self.inner.link.responsive_window(), step_down).await.map_err(
+            |_| RaftError::Membership("no other server has started an election".into()),
+        )??;
 
         tokio::time::sleep(self.extend_for_distance(ELECTION_GRACE_DELAY)).await;
         Ok(())

@@ -10,7 +10,7 @@ KEY_FILE = "/var/lib/scenario/data.key"
 # cryptsetup's exit code for a key that no slot accepts.
 WRONG_KEY = 2
 # The agent's exit code for a volume that waits for a person.
-NEEDS_ATTENTION = 7
+PARTIAL = 7
 PRELUDE = """fail() { echo "$*"; exit 1; }; . /var/tmp/assertions.sh; . /var/tmp/writing.sh"""
 
 
@@ -96,7 +96,7 @@ def finish_encryption(laptop, servers, disclosed_key):
 
     # The rotation waits for the key file, which the agent has forgotten again.
     version = status(laptop)["version"]
-    check("the exit code of the rotation", laptop.attempt(f"holdfast-agent rotate {DISK}")[0], NEEDS_ATTENTION)
+    check("the exit code of the rotation", laptop.attempt(f"holdfast-agent rotate {DISK}")[0], PARTIAL)
     laptop.run(f"holdfast-agent protect {DISK} --key-file {KEY_FILE}")
     wait_for("the rotation", lambda: status(laptop)["version"] > version)
     wait_for("the removal of the disclosed key", lambda: try_key(laptop, disclosed_key) == WRONG_KEY)

@@ -45,7 +45,9 @@ impl LeaderLink {
         let leader = tokio::time::timeout(timeout, takeover).await.ok().transpose()?;
         // If the target has failed, another voter may win the election.
         if leader.is_none() || (to.is_some() && leader != to) {
-            return Err(RaftError::Membership(format!("node {target} did not take over")));
+            return Err(RaftError::Membership(format!(
+                "node {target} did not take over; `holdfast cluster status` shows the leader"
+            )));
         }
 
         Ok(ChangeOutcome { position: None, leader })
