@@ -136,8 +136,13 @@ fn shipped_builds_contain_no_test_support() {
         "docs/install/agent.md",
     ];
     for source in sources {
-        let mut commands = cargo_commands(&read(source).replace("\"$profile\"", "dist"));
-        commands.retain(|command| command.contains("--profile dist"));
+        let text = read(source)
+            .replace("\"$server_profile\"", "dist")
+            .replace("\"$agent_profile\"", "agent");
+        let mut commands = cargo_commands(&text);
+        commands.retain(|command| {
+            command.contains("--profile dist") || command.contains("--profile agent")
+        });
         assert!(!commands.is_empty(), "{source} builds nothing");
         for command in commands {
             // The features do not depend on the target, which may not be installed.
